@@ -13,8 +13,6 @@ from .weighted_sum import Files
 
 Array = np.ndarray[Any, Any]
 
-_WRITEBACK_BYTES = 1 << 18  # a piece of this size goes to the disk while the next is computed
-
 
 class PieceReader:
     """A file of tensors that is read in any order, and stays open until `files` closes."""
@@ -31,10 +29,13 @@ class PieceReader:
 
 
 class PieceWriter:
-    """A file that is written in any order, and gets its name if `files` closes without an error."""
+    """A file that is written in any order, and gets its name if `files` closes without an error.
+
+    Nobody waits for the disk here. The model store does that when it adopts the file.
+    """
 
     def __init__(self, files: ExitStack, path: Path, layout: Layout) -> None:
-        self._file = files.enter_context(whole_file(path))
+        self._file = files.enter_context(whole_file(path, durable=False))
         self._offsets = layout.offsets()
         self._file.write(layout.header())
 
@@ -42,5 +43,4 @@ class PieceWriter:
         offset = self._offsets[name] + first * values.itemsize
         self._file.seek(offset)
         self._file.write(np.ascontiguousarray(values).data)
-        if values.nbytes >= _WRITEBACK_BYTES:
-            start_writeback(self._file.fileno(), offset, values.nbytes)
+        start_writeback(self._file.fileno(), offset, values.nbytes)

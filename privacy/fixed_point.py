@@ -220,6 +220,14 @@ def chunks(values_D: Iterable[Array], dim: int) -> Iterator[tuple[int, Array]]:
         yield position, _concatenate(parts)
 
 
+def with_positions(pieces: Iterable[Array]) -> Iterator[tuple[int, Array]]:
+    """Yield each piece of a vector after the position of its first element."""
+    position = 0
+    for piece in pieces:
+        yield position, piece
+        position += len(piece)
+
+
 def tensor_views(piece: Array, position: int, spans: Mapping[str, slice]) -> Iterator[tuple[str, Array]]:
     """Yield the name and a view of each span that overlaps a piece, which starts at this position of the update."""
     end = position + len(piece)
@@ -283,13 +291,7 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
     Raises:
         SumTooLarge: The weights add up to more than `total_weight`, so the sum may have wrapped.
     """
-    weight_limit = bounds.get("total_weight", 0)
-    if weight_limit and weight > weight_limit:
-        raise SumTooLarge(
-            f"the weights add up to {weight}, {weight_limit} were expected at most: the sum may have left the ring, "
-            "and the next attempt is made without that bound"
-        )
-
+    require_bounded_weight(weight, bounds.get("total_weight", 0))
     mean_D = sum_D.view(dtype)[: len(sum_D)] if dtype == np.float32 else np.empty(len(sum_D), dtype)
 
     if mean_D.itemsize < sum_D.itemsize:  # a narrower mean overwrites earlier pieces
@@ -304,6 +306,15 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
     for _ in in_order(lambda: convert_chunk, range(0, len(sum_D), CHUNK), threads=threads):
         pass
     return mean_D
+
+
+def require_bounded_weight(weight: int, bound: int) -> None:
+    """Raise SumTooLarge if a sum's weight exceeds the round's `total_weight`."""
+    if bound and weight > bound:
+        raise SumTooLarge(
+            f"the weights add up to {weight}, {bound} were expected at most: the sum may have left the ring, "
+            "and the next attempt is made without that bound"
+        )
 
 
 def rounding_error(mean_D: Array, *, weight_sum: int, summed: int, **bounds: Unpack[Bounds]) -> float:

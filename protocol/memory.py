@@ -46,7 +46,7 @@ def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script
     # Each round allocates its correction anew, and the allocator may still hold the memory of the last one.
     in_memory = 1 + _MOMENTS + 2 * correction  # the gradients come first
     on_disk = (
-        sent * 2.5  # the update, and its masked form with up to 48 bits
+        sent * 2  # the update, and perhaps a copy without its resting tensors
         + state * 2  # before and after the round
         + checkpoint * 2
         + method.has_controls
@@ -54,7 +54,7 @@ def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script
     versions_bytes = 2 * model_bytes  # the last one, and the download
     return SiteNeeds(
         memory_bytes=SITE_BYTES + model_bytes + in_memory * update_bytes,
-        disk_bytes=versions_bytes + round(on_disk * update_bytes),
+        disk_bytes=versions_bytes + on_disk * update_bytes,
     )
 
 

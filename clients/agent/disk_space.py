@@ -91,9 +91,9 @@ class DiskSpace:
         certain_bytes = likely_bytes = 0
         if assignment.kind is Kind.TRAIN:
             version = read_layout(self._models.path(assignment))
-            update_bytes = assignment.sent_layout(version).update().nbytes
-            upload_bytes = update_bytes * assignment.secure.ring_bits // 32 if assignment.secure else 0
-            certain_bytes = update_bytes + upload_bytes
+            certain_bytes = assignment.trained_layout(version).update().nbytes
+            if assignment.resting:
+                certain_bytes += assignment.sent_layout(version).update().nbytes
             if assignment.trains_model:
                 certain_bytes += _size(state)
                 needs = site_needs(assignment.method, version.nbytes, version.update().nbytes, is_script=True)

@@ -1,10 +1,9 @@
 """A client's part of one masked round: binds the terms to the local model file, and answers each step."""
 
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 
 from murmur.engine.task.job import Result
-from murmur.engine.task.masked_upload import write_masked
+from murmur.engine.task.masked_upload import MaskedUpload
 from murmur.privacy import bodies
 from murmur.privacy.client import ClientSession
 from murmur.privacy.own_parts import compares_weights_and_rows
@@ -27,7 +26,7 @@ class MaskedPart:
     Whatever its methods return may be sent. They raise PrivacyRefusal if this client must not continue.
 
     Attributes:
-        can_mask: Whether the other clients' shares have arrived and passed the checks, so that `write` may be called.
+        can_mask: Whether the other clients' shares have arrived and passed the checks, so that `mask` may be called.
         survivors: The clients whose updates are in the sum, once the coordinator has named them.
     """
 
@@ -124,8 +123,8 @@ class MaskedPart:
             case _:
                 raise PeerError(f"{step.kind} asks for nothing").without_data()
 
-    def write(self, path: Path, result: Result, state_round: int | None = None) -> None:
-        """Write the trainer's result as the masked upload. The file alone reveals nothing.
+    def mask(self, result: Result, state_round: int | None = None) -> MaskedUpload:
+        """Return the trainer's result as the masked upload, which alone reveals nothing.
 
         `state_round` is the round whose local state a training has started from, or 0 without one.
 
@@ -140,7 +139,7 @@ class MaskedPart:
             self._rows = _rows_of(result)
         if self._rows:
             self._journal.check_rows(self._in_journal, self._rows)
-        write_masked(path, self._session, self._assignment, self._layout, result, self._rounding)
+        return MaskedUpload(self._session, self._assignment, self._layout, result, self._rounding)
 
 
 def rounding_key(identity: Identity, assignment: Assignment) -> bytes:

@@ -2,7 +2,6 @@
 
 import hashlib
 import logging
-import os
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ from murmur.protocol.messages import Assignment, UploadOffer, UploadState
 from murmur.protocol.system.files import sync_file
 
 from .requests import Channel, assignment_path, message_json
+from .upload_files import UploadFile
 
 MAX_FUTILE_PIECES = 20  # attempts without progress before an upload fails
 PIECE_BYTES = 8 << 20  # per PATCH: with a round-trip time of 200 ms, waiting for its response costs 2 % at 1 MB/s
@@ -104,7 +104,7 @@ class Transfers(Channel):
     def upload(
         self,
         assignment: Assignment,
-        path: Path,
+        file: UploadFile,
         *,
         on_bytes: OnBytes | None = None,
         before_first_byte: Callable[[], None] = lambda: None,
@@ -116,24 +116,23 @@ class Transfers(Channel):
 
         `on_bytes` is called regularly with the number of bytes so far; its exceptions end the upload.
         """
-        with path.open("rb") as file:
-            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-            size = file.seek(0, os.SEEK_END)
-            upload_route = f"{assignment_path(assignment)}/upload"
-            # The fence tells this assignment from earlier ones with the same id. The response has the offset.
-            offer = UploadOffer(fence=assignment.fence, sha256=sha256, size=size)
+        upload_route = f"{assignment_path(assignment)}/upload"
+        # The fence tells this assignment from earlier ones with the same id. The response has the offset.
+        offer = UploadOffer(fence=assignment.fence, sha256=file.sha256, size=file.size)
 
-            def send_offer() -> UploadState:
-                if on_bytes is not None:
-                    on_bytes(0)  # so that an unwanted upload also ends here
-                return self._post_signed(upload_route, message_json(offer), UploadState)
+        def send_offer() -> UploadState:
+            if on_bytes is not None:
+                on_bytes(0)  # so that an unwanted upload also ends here
+            return self._post_signed(upload_route, message_json(offer), UploadState)
 
-            offset = _checked_offset(self._retries.persist(send_offer), size)
-            before_first_byte()
-            self._send_pieces(f"{upload_route}?fence={assignment.fence}", file, offset, size, on_bytes)
-        return sha256
+        offset = _checked_offset(self._retries.persist(send_offer), file.size)
+        before_first_byte()
+        self._send_pieces(f"{upload_route}?fence={assignment.fence}", file, offset, on_bytes)
+        if file.sha256 is None:
+            raise PeerError("the coordinator claims to have bytes of an upload that were never sent")
+        return file.sha256
 
-    def _send_pieces(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> None:
+    def _send_pieces(self, path: str, file: UploadFile, offset: int, on_bytes: OnBytes | None) -> None:
         """Send a file from `offset` to its end, piece by piece. After an error, ask the coordinator where to resume.
 
         `path` is the upload's route at the coordinator. Outages of the coordinator are waited out without limit.
@@ -141,14 +140,17 @@ class Transfers(Channel):
         Raises:
             Unavailable: The agent is stopping during an outage.
             PeerError: The coordinator answers, but many pieces in a row have not advanced its offset.
+            WrongOffset: It has lost a part of a flowing file, as after a power loss.
             TooLarge: The coordinator refuses the size, or a proxy refuses even the smallest pieces.
         """
+        size = file.size
         outages = 0  # in a row without progress; they lengthen the pause
         futile_pieces = 0  # in a row without progress, although the coordinator answered
         while offset < size:
+            file.continue_at(offset)
             was_unavailable = False
             try:
-                state = self._send_piece(path, file, offset, size, on_bytes)
+                state = self._send_piece(path, file, offset, on_bytes)
             except WrongOffset:
                 state = self.bearer("GET", path, UploadState)
             except TooLarge as error:
@@ -181,17 +183,16 @@ class Transfers(Channel):
         self._piece_bytes = max(LEAST_PIECE_BYTES, refused_bytes // 2)
         log.warning("proxy refuses large requests", extra={"refused": refused_bytes, "now": self._piece_bytes})
 
-    def _send_piece(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> UploadState:
+    def _send_piece(self, path: str, file: UploadFile, offset: int, on_bytes: OnBytes | None) -> UploadState:
         """Stream the piece of a file that starts at `offset` in one attempt, and return the state of the upload.
 
-        `path` is the upload's route at the coordinator, and `size` is that of the whole file.
+        `path` is the upload's route at the coordinator.
         """
-        end = min(offset + (self._piece_bytes or PIECE_BYTES), size)
+        end = min(offset + (self._piece_bytes or PIECE_BYTES), file.size)
 
         def body() -> Iterator[bytes]:
-            file.seek(offset)
-            while (position := file.tell()) < end:
-                chunk = file.read(min(CHUNK_BYTES, end - position))
+            for position in range(offset, end, CHUNK_BYTES):
+                chunk = file.read(position, min(CHUNK_BYTES, end - position))
                 yield chunk
                 if on_bytes is not None:
                     on_bytes(position + len(chunk))
@@ -220,7 +221,8 @@ class _Part:
 
     def clear(self) -> None:
         self._hasher = hashlib.sha256()
-        self.size = self._file.truncate(0)
+        if self.size:  # ext4 writes a truncated file to disk when it is closed, which delays its deletion
+            self.size = self._file.truncate(0)
 
     def sha256(self) -> str:
         return self._hasher.hexdigest()

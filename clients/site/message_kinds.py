@@ -98,7 +98,8 @@ class Outgoing:
         assignment: The id of the assignment that it belongs to, or empty.
         body_bytes: The size of this request's body.
         size: The size of the message. For a request that announces an upload, this is the size of the whole update.
-        sha256: The hash of the update that it brings, or else of its body; empty if it gets no row in the record.
+        sha256: The hash of the update that it brings, or else of its body; empty if it gets no row in the record, or
+            if it announces an update that is still being masked.
         said: What the coordinator can read in it, as JSON; None if it can read nothing.
         numbers: Whether it holds numbers of this site's training, which are masked in a secure round.
     """
@@ -114,7 +115,7 @@ class Outgoing:
     @property
     def counted(self) -> bool:
         """Whether the record only counts this request, instead of giving it a row."""
-        return not self.sha256
+        return not self.sha256 and self.kind != UPDATE
 
 
 def describe(request: httpx.Request) -> Outgoing:
@@ -134,7 +135,7 @@ def describe(request: httpx.Request) -> Outgoing:
     # Requests about an assignment
     if action == "POST upload" and body is not None:  # announces an update, which follows in pieces
         offer = _json(body)
-        return replace(outgoing, kind=UPDATE, size=int(offer["size"]), sha256=str(offer["sha256"]), numbers=True)
+        return replace(outgoing, kind=UPDATE, size=int(offer["size"]), sha256=offer.get("sha256", ""), numbers=True)
     if action == "PATCH upload":
         return replace(outgoing, kind=PIECE)
     if action == "POST complete" and body is not None:

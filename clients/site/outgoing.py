@@ -14,7 +14,7 @@ import httpx
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Kind
 
-from .message_kinds import MODEL, PIECE, PREPARATION, UPDATE, Outgoing, describe, info_of
+from .message_kinds import MODEL, PIECE, PREPARATION, RESULT, UPDATE, Outgoing, describe, info_of
 from .record_file import RecordFile, utc_now
 
 
@@ -25,7 +25,7 @@ class SentMessage:
     Attributes:
         kind: A key of `message_kinds.KINDS`.
         run: The run that it belongs to, or empty. The same holds for `assignment`.
-        sha256: The hash of the update that it brings, or else of its bytes.
+        sha256: The hash of the update that it brings, or else of its bytes. Empty for an unfinished masked upload.
         size: The size of the message in bytes.
         masked: Whether its numbers are masked; None if it has no numbers of this site's training.
         said: What the coordinator can read in it; None if nothing.
@@ -126,6 +126,11 @@ class OutgoingMessages:
                 "WHERE kind = ? AND assignment = ? AND sha256 = ?",
                 (sent_bytes, now, kind, outgoing.assignment, outgoing.sha256),
             )
+            if kind == RESULT and outgoing.said:  # it completes an upload, whose hash may only be known now
+                sql.execute(
+                    "UPDATE OR IGNORE sent SET sha256 = ? WHERE kind = ? AND assignment = ? AND sha256 = ''",
+                    (outgoing.said["sha256"], UPDATE, outgoing.assignment),
+                )
 
     def _add_piece(self, piece: Outgoing) -> None:
         """Add a piece's bytes to the row of its upload. Raise OperatorError if that upload was not recorded."""

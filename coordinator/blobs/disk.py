@@ -4,8 +4,9 @@ import errno
 import fcntl
 import os
 import shutil
+import threading
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rich import filesize
@@ -16,7 +17,22 @@ from murmur.protocol.system.files import FULL
 
 RESERVE_BYTES = 64 << 20  # reserve for a database on the same disk, so that it can record why a run is paused
 RESERVE_DIVISOR = 20  # on small disks, the reserve is only the disk's size divided by this
+_SLOW_TO_FREE_BYTES = 1 << 23
 DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)  # the error numbers of missing rights and of a read-only disk
+
+
+@contextmanager
+def freeing_later(path: Path) -> Generator[None]:
+    """Let the block delete a file at once, and leave it to a thread to free its space: 0.1 s for every 100 MB."""
+    file = None
+    with suppress(OSError):  # the block reports what matters
+        if path.stat().st_size > _SLOW_TO_FREE_BYTES:
+            file = path.open("rb")
+    try:
+        yield
+    finally:
+        if file is not None:
+            threading.Thread(target=file.close, name="free space").start()
 
 
 class Disk:

@@ -31,7 +31,7 @@ from .contract import (
     hash_mismatch,
 )
 from .digests import Digests
-from .disk import Disk, reporting_denial
+from .disk import Disk, freeing_later, reporting_denial
 
 UNFINISHED_PREFIX = "new-"  # of the files of `new`, which are stored next to the uploads
 
@@ -226,7 +226,9 @@ class FolderBlobs:
         return sha256
 
     def delete(self, sha256: str) -> None:
-        self._disk.unlink(self._blob_path(sha256))
+        path = self._blob_path(sha256)
+        with freeing_later(path):
+            self._disk.unlink(path)
         self.unmark(Mark.UPDATE, [sha256])
 
     @reporting_denial()

@@ -15,6 +15,7 @@ from .cleanup import Janitor
 from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .earlier_sums import EarlierSums
+from .early_sums import EarlySums
 from .interruptions import may_drop_silent, may_readmit, returned_sites, silent_trainers, waits_only_for
 from .rounds import (
     Abandoned,
@@ -72,11 +73,11 @@ class DeliveryWatch:
         self._now = now
         self._reporting_sites = reporting_sites
 
-    def is_still_collecting(self, key: Key) -> bool:
+    def is_still_collecting(self, key: Key, early_sums: EarlySums) -> bool:
         """Return whether an attempt certainly has to keep waiting for updates, without loading its clients.
 
         There may be thousands of clients, so a few counts decide. That is only possible without groups. The hub learns
-        how many updates are missing.
+        how many updates are missing, and `early_sums` how many have arrived.
         """
         attempt = self._store.rounds.head_of(key)  # without its clients
         if attempt.state != State.COLLECTING or attempt.recipe.secure.groups:  # a single lost client may end its group
@@ -86,6 +87,7 @@ class DeliveryWatch:
         goal = attempt.recipe.cohort.goal  # if set, this many updates are enough
         if not counts.missing or (goal and counts.uploaded >= goal):
             return False
+        early_sums.add_arrived(attempt, counts.uploaded)
         if counts.uploaded and allows_late_updates(attempt):
             return False
         if (counts.dropped or key.attempt > 1) and may_readmit(attempt):

@@ -16,16 +16,18 @@ SERVER_STATE_MODELS = 2  # Adam's moments, the largest usual state of a server
 
 
 def require_round_space(store: Store, blobs: Blobs, attempt: Attempt) -> None:
-    """Raise StorageFull unless an attempt's missing updates and its result fit.
-
-    The size of the updates is known once the first site has announced its own.
-    """
-    size = store.storage.awaited_upload_bytes(attempt.key) + _result_bytes(attempt)
+    """Raise StorageFull unless an attempt's missing updates and its result fit."""
+    size = round_bytes(store, attempt)
     try:
         blobs.require(size)
     except StorageFull:  # only then is it worth looking at each upload
         received_bytes = sum(map(blobs.part_size, store.storage.awaited_parts(attempt.key)))
         blobs.require(size - received_bytes)
+
+
+def round_bytes(store: Store, attempt: Attempt) -> int:
+    """Return the size of an attempt's result and missing updates. Theirs is known once a site has announced its own."""
+    return store.storage.awaited_upload_bytes(attempt.key) + _result_bytes(attempt)
 
 
 def pause_for_storage(store: Store, run: str, error: StorageFull | StorageDenied) -> None:

@@ -141,18 +141,19 @@ class Correction(LocalRule):
         version = TensorFile(self._job.model, self._layout)
         counted_steps = max(1, steps) if self._job.method.divides_by_steps else 0
         scale = 1 / (counted_steps or 1)
+        # The shared mean decides the precision: a large model's has bfloat16.
+        dtypes = {spec.name: TORCH_DTYPES[spec.dtype] for spec in controls_file(self._job.method, self._layout).tensors}
         own: dict[str, Tensor] = {}
         for parameter, name in self._names.items():
             place = self._places[name]
             if self._distances[place]:
-                dtype = self._offsets[name].dtype
-                incoming = version[name.removeprefix(CONTROL)].to(dtype)
-                own[name] = incoming.sub_(parameter.detach().to(CPU, dtype)).mul_(scale)
+                incoming = version[name.removeprefix(CONTROL)].to(self._offsets[name])
+                change = incoming.sub_(parameter.detach()).mul_(scale)
+                is_only_kept = self._job.method.derives_controls
+                own[name] = change.to(dtypes[name] if is_only_kept else change.dtype).to(CPU)
             elif self._steps[place]:
                 own[name] = self._sums[name].div_(self._steps[place])
 
-        # The shared mean decides the precision: a large model's has bfloat16.
-        dtypes = {spec.name: TORCH_DTYPES[spec.dtype] for spec in controls_file(self._job.method, self._layout).tensors}
         kept = {name: values.to(dtypes[name]) for name, values in own.items()}
         kept |= {name + OFFSET: self._offsets[name].to(dtypes[name]) for name in own}
         kept[CORRECTED_ROUND] = torch.tensor(self._job.round)

@@ -453,6 +453,7 @@ def deltas(
 ) -> Iterator[tuple[str, slice, Tensor]]:
     """Compute trained minus incoming, in chunks of at most `chunk` elements.
 
+    The arithmetic is on the trained tensor's device, unless the host gets fewer bytes from a narrower tensor itself.
     A value that is not finite and has not changed, as in a mask of -inf, has a difference of 0.
 
     Args:
@@ -461,7 +462,7 @@ def deltas(
         scale: A factor for all floating-point tensors except those named in `unscaled`.
 
     Yields:
-        A tensor's name, the chunk's position in the flattened tensor, and its differences.
+        A tensor's name, the chunk's position in the flattened tensor, and its differences on the CPU.
 
     Raises:
         OperatorError: A difference is not finite, or training changed a tensor's shape.
@@ -477,9 +478,10 @@ def deltas(
             )
 
         start = 0
+        device = after.device if after.dtype == dtype else CPU
         chunk_pairs = zip(_flat_chunks(after, chunk), _incoming_chunks(incoming, spec, chunk), strict=True)
         for chunk_pair in chunk_pairs:
-            after_D, before_D = move(chunk_pair, CPU)
+            after_D, before_D = move(chunk_pair, device)
             delta_D = after_D.to(dtype) - before_D.to(dtype)
             if is_scaled:
                 delta_D *= scale
@@ -487,7 +489,7 @@ def deltas(
             if not is_finite(delta_D):
                 _zero_constant_infinities(spec.name, delta_D, before_D, after_D)
 
-            yield spec.name, slice(start, start + len(delta_D)), delta_D
+            yield spec.name, slice(start, start + len(delta_D)), delta_D.to(CPU)
             start += len(delta_D)
 
 

@@ -1,12 +1,11 @@
-"""Masks a trainer's result, in a single pass over its update.
+"""Masks a trainer's result. One pass checks the update's range, and a second yields its pieces, ready to be sent.
 
 D = elements of all floating-point tensors, T = floating-point tensors, A = elements of the auxiliary block
 """
 
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Protocol
 
 import numpy as np
@@ -15,8 +14,9 @@ from murmur.privacy.context import Context
 from murmur.privacy.dp.mechanisms import Noise, l2_norm
 from murmur.privacy.dp.plan import round_encoding
 from murmur.privacy.dp.ring import DpQuantizer
-from murmur.privacy.fixed_point import Encoder, tensor_views
-from murmur.privacy.masks import AUX, Array
+from murmur.privacy.fixed_point import Encoder, tensor_views, with_positions
+from murmur.privacy.keys import KEY_BYTES
+from murmur.privacy.masks import AUX, Array, Masks
 from murmur.privacy.ranges import STEP_BITS, range_of, request_words
 from murmur.privacy.scaled import Checksum, ScaledQuantizer
 from murmur.privacy.terms import block_of, context_of, find_statistic_spans, float_spans
@@ -26,8 +26,6 @@ from murmur.protocol.tensors import Layout, masked_layout
 
 from .job import Result, Update
 from .updates import float_pieces, largest_magnitude, metrics_of, weight_of, weighted_integers
-
-_RANDOM_PIECE_BYTES = 1 << 22
 
 
 class Masker(Protocol):
@@ -45,30 +43,11 @@ class Masker(Protocol):
     ) -> Iterator[memoryview]: ...
 
 
-def write_masked(
-    path: Path, session: Masker, assignment: Assignment, layout: Layout, result: Result, rounding: bytes = b""
-) -> None:
-    """Write the trainer's result as this session's `MaskedUpload`. The file reveals nothing."""
-    assert assignment.secure is not None, "a plain round has no masks"
-    context = context_of(assignment, layout, assignment.secure)
-    file_layout = masked_layout(context.dim, context.aux, context.ring_bits)
-    offsets = file_layout.offsets()
-    upload = MaskedUpload(session, assignment, layout, result, rounding)
-    with path.open("wb") as file:
-        file.write(file_layout.header())
-        file.seek(offsets["ring"])
-        file.writelines(upload.ring)
-        if not upload.fits():
-            file.seek(offsets["ring"])
-            file.writelines(upload.random_ring())
-        file.seek(offsets["aux"])
-        file.write(upload.block().data)
-
-
 class MaskedUpload:
-    """A trainer's result under a session's masks. Read all of `ring` first, because the methods describe its values.
+    """A trainer's result under a session's masks.
 
-    Unless the update `fits`, `ring` has clipped values and must not leave the site. Send `random_ring` instead.
+    A clipped value must never be unmasked. So an update that does not fit its ranges gets one more mask, whose key is
+    thrown away. It looks like any other, and makes the sum random.
 
     Args:
         session: This client's session of secure aggregation, which has the masks.
@@ -78,10 +57,10 @@ class MaskedUpload:
         rounding: The key for the stochastic rounding to fixed point; see `ClientSession.mask`.
 
     Attributes:
-        ring: The bytes of the update's floating-point values.
+        file_layout: That of the upload's file.
 
     Raises:
-        BadUpdate: The update is not finite, or has another layout than the model. This may only show in `ring`.
+        BadUpdate: The update is not finite, or has another layout than the model.
         NoTrainingData: The site was asked to train, and has only test data.
     """
 
@@ -93,8 +72,6 @@ class MaskedUpload:
         if result.only_measured:  # its zeros would count towards the minimum number of updates without hiding anyone
             raise NoTrainingData().without_data()
 
-        self._terms = terms
-        self._layout = layout
         self._block = block_of(assignment, layout, terms)
         self._weight = weight_of(assignment, result)
         self._is_capped = assignment.weighting == "examples" and 0 < self._weight < result.examples
@@ -108,36 +85,41 @@ class MaskedUpload:
         else:
             self._values = _WeightedValues(update, assignment, layout, self._weight, rounding)
 
+        ring_values = layout.float_numel if assignment.kind is Kind.TRAIN else 0
+        self.file_layout = masked_layout(ring_values, self._block.size, terms.ring_bits)
         # The block is not known yet. Masked zeros are its mask, which must never leave this object by itself.
-        zeros_A = np.zeros(self._block.size, AUX)
-        self.ring = session.mask(
+        self._masked_pieces = session.mask(
             self._values.pieces(),
             weight=self._weight,
-            aux=zeros_A,
+            aux=np.zeros(self._block.size, AUX),
             rounding=rounding,
             threads=self._values.threads,
             make_encoder=self._values.make_encoder,
         )
-        self._mask_A = np.frombuffer(next(self.ring), AUX)
 
-    def fits(self) -> bool:
-        """Return whether `ring` has the whole update, without a clipped value."""
-        assert next(self.ring, None) is None, "it depends on all values"
-        return self._values.fits()
+    def file_pieces(self) -> Generator[bytes | memoryview]:
+        """Yield the bytes of the upload's file."""
+        yield self.file_layout.header()
+        yield from self.pieces()
 
-    def random_ring(self) -> Iterator[bytes]:
-        """Yield as many random bytes as `ring` has. They look like a masked update, and make the whole sum random."""
-        remaining_bytes = self._layout.float_numel * self._terms.ring_bits // 8
-        while remaining_bytes:
-            piece_bytes = min(remaining_bytes, _RANDOM_PIECE_BYTES)
-            yield secrets.token_bytes(piece_bytes)
-            remaining_bytes -= piece_bytes
+    def pieces(self) -> Iterator[memoryview]:
+        """Yield the bytes of the ring vector while it is computed, and last those of the whole auxiliary block."""
+        fits = self._values.fits()
+        lasting_masks = Masks([] if fits else [(secrets.token_bytes(KEY_BYTES), True)], np.dtype(np.uint8))
+        piece = next(self._masked_pieces)
+        for following in self._masked_pieces:
+            lasting_masks.apply(np.frombuffer(piece, np.uint8))
+            yield piece
+            piece = following
 
-    def block(self) -> Array:
-        """Return the masked auxiliary block: weight, metrics, requests for ranges, and the small tensors."""
+        mask_A = np.frombuffer(piece, AUX)
+        checksum = self._values.checksum() if fits else secrets.randbits(64)
+        yield (self._plain_block(checksum) + mask_A).view(np.uint8).data
+
+    def _plain_block(self, checksum: int) -> Array:
+        """Return the auxiliary block: weight, metrics, requests for ranges, and the small tensors."""
         values = self._values
-        checksum = values.checksum() if self.fits() else secrets.randbits(64)
-        block_A = self._block.encode(
+        return self._block.encode(
             weight=self._weight,
             clipped=values.clipped(),
             metrics=self._metrics,
@@ -147,13 +129,13 @@ class MaskedUpload:
             capped=self._is_capped,
             checksum=checksum,
         )
-        return block_A + self._mask_A
 
 
 class _Values:
     """What an update adds to a masked upload. By itself, it is that of a site that has only evaluated.
 
-    `pieces`, `threads` and `make_encoder` are for `Masker.mask`. The rest is for `Block.encode`, after the last piece.
+    `pieces`, `threads` and `make_encoder` are for `Masker.mask`. The rest is for `Block.encode`, and only `checksum`
+    must wait for the last piece.
     """
 
     threads = 0
@@ -220,17 +202,11 @@ class _WeightedValues(_Values):
         self._checksums: list[Checksum] = []
         if terms.shifts:
             self.make_encoder = partial(self._make_scaled_encoder, context_of(assignment, layout, terms), rounding)
+        self._measure()
 
     def pieces(self) -> Iterator[Array]:
-        position = 0
-        for piece in float_pieces(self._update, self._layout):
-            has_large_values = largest_magnitude(piece, position, self._layout) > self._terms.clip_value
-            piece = self._take_statistics(piece, position)
-            for name, view in tensor_views(piece, position, self._spans if has_large_values else self._widened_spans):
-                peak = max(float(view.max(initial=0)), -float(view.min(initial=0)))
-                self._peaks[name] = max(self._peaks[name], peak)
-            yield self._narrowed(piece, position)
-            position += len(piece)
+        for position, piece in with_positions(float_pieces(self._update, self._layout)):
+            yield self._as_sent(piece, position)
 
     def fits(self) -> bool:
         # The quantizer clips a site that alone outweighs the bound on the total weight. The sum's weight shows that.
@@ -259,24 +235,24 @@ class _WeightedValues(_Values):
     def _exceeds_range(self) -> bool:
         return any(peak > range_of(name, self._terms) for name, peak in self._peaks.items())
 
-    def _narrowed(self, piece: Array, position: int) -> Array:
-        """Return a piece with its widened tensors scaled to `clip_value`. A piece that has some is copied."""
-        if not any(tensor_views(piece, position, self._widened_spans)):
-            return piece
+    def _measure(self) -> None:
+        """Check that the update is finite, and find its peaks and statistics."""
+        for position, piece in with_positions(float_pieces(self._update, self._layout)):
+            has_large_values = largest_magnitude(piece, position, self._layout) > self._terms.clip_value
+            for name, view in tensor_views(piece, position, self._spans if has_large_values else self._widened_spans):
+                if name not in self._statistic_spans:
+                    peak = max(float(view.max(initial=0)), -float(view.min(initial=0)))
+                    self._peaks[name] = max(self._peaks[name], peak)
+            for _, view in tensor_views(piece, position, self._statistic_spans):
+                self._statistics.append(view.astype(np.float64))
 
-        piece = piece.copy()
+    def _as_sent(self, piece: Array, position: int) -> Array:
+        """Return a piece with zeros for statistics, and widened tensors scaled to `clip_value`. It may be a copy."""
+        if any(tensor_views(piece, position, self._widened_spans | self._statistic_spans)):
+            piece = piece.copy()
         for name, view in tensor_views(piece, position, self._widened_spans):
             view *= 2.0 ** (-STEP_BITS * self._terms.widening[name])
-        return piece
-
-    def _take_statistics(self, piece: Array, position: int) -> Array:
-        """Keep the statistics in a piece, and return it with zeros instead. A piece that has some is copied."""
-        if not any(tensor_views(piece, position, self._statistic_spans)):
-            return piece
-
-        piece = piece.copy()
         for _, view in tensor_views(piece, position, self._statistic_spans):
-            self._statistics.append(view.astype(np.float64))
             view[:] = 0
         return piece
 

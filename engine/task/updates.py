@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from murmur.privacy.dp.mechanisms import check_model, clip_factor, l2_norm
+from murmur.privacy.fixed_point import with_positions
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.messages import INVERSE_STEPS, LOCAL_STEPS, TRAIN_LOSS, Assignment, Kind, Total
 from murmur.protocol.metrics import VALIDATION, Totals
@@ -80,10 +81,8 @@ def check_metrics(metrics: Totals) -> None:
 
 def check_update(update: Path, layout: Layout) -> None:
     """Raise BadUpdate unless the file is an update to a model of this layout with only finite numbers."""
-    position = 0
-    for values in float_pieces(update, layout):
+    for position, values in with_positions(float_pieces(update, layout)):
         largest_magnitude(values, position, layout)
-        position += len(values)
 
 
 def largest_magnitude(values: np.ndarray[Any, Any], position: int, layout: Layout) -> float:

@@ -132,8 +132,8 @@ def masked_round(updates_KD: Array, layout: Layout) -> tuple[Array, Array]:
         clients[u].open(server.inbox(u, adverts, shares))
         aux = BLOCK.encode(weight=1, clipped=0, metrics={})
         upload = b"".join(clients[u].mask([updates_KD[k]], weight=1, aux=aux))
-        aux_sum += np.frombuffer(upload[: aux.nbytes], np.uint64)
-        ring_KD[k] = np.frombuffer(upload[aux.nbytes :], np.uint32)
+        aux_sum += np.frombuffer(upload[-aux.nbytes :], np.uint64)
+        ring_KD[k] = np.frombuffer(upload[: -aux.nbytes], np.uint32)
     told = server.survivors(adverts, shares, cohort)
     agrees = {u: clients[u].agree(told) for u in cohort}
     reveals = {u: clients[u].reveal(server.signatures(u, adverts, agrees)) for u in cohort}

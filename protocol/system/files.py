@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 FULL = (errno.ENOSPC, errno.EDQUOT)  # the error numbers of a full disk and of an exceeded quota
+_LEAST_WRITEBACK_BYTES = 1 << 17  # the disk writes smaller pieces faster together
 _PIECE_WORDS = 1 << 15  # of 8 bytes, which a checksum reads at a time; they fit the processor's cache
 
 
@@ -57,7 +58,7 @@ def start_writeback(descriptor: int, offset: int, size: int) -> None:
     For 1 GiB, that sync takes 0.00 s instead of 0.25 s; fdatasync every 64 MiB would make a whole upload 40 % slower.
     On Linux, POSIX_FADV_DONTNEED starts writing; the pages stay cached, because they are dirty at the time of the call.
     """
-    if hasattr(os, "posix_fadvise"):
+    if size >= _LEAST_WRITEBACK_BYTES and hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
 
 

@@ -234,7 +234,7 @@ def test_memory_is_that_of_one_model_however_many_updates(tmp_path: Path) -> Non
 
 def masked(folder: Path, name: str, ring: list[int], aux: list[int]) -> Path:
     path = folder / name
-    arrays = {"ring": np.array(ring, np.uint32), "aux": np.array(aux, np.uint64)}
+    arrays = {"ring": np.array(ring, np.uint32), "tail": np.array(aux, np.uint64).view(np.uint8)}
     write_file(path, arrays, masked_layout(len(ring), len(aux)))
     return path
 
@@ -255,8 +255,8 @@ def test_rings_of_every_width_add_alike_in_any_number_of_threads(tmp_path: Path,
     words = rng.integers(0, 1 << ring_bits, (40, dim), ring_dtype(ring_bits))  # more files than are open at a time
     layout = masked_layout(dim, 2, ring_bits)
     for i, row in enumerate(words):
-        packed = pack_ring(row, ring_bits).view(DTYPES[layout.tensors[1].dtype])
-        write_file(tmp_path / str(i), {"ring": packed, "aux": np.array([i, 1], np.uint64)}, layout)
+        packed = pack_ring(row, ring_bits).view(DTYPES[layout.tensors[0].dtype])
+        write_file(tmp_path / str(i), {"ring": packed, "tail": np.array([i, 1], np.uint64).view(np.uint8)}, layout)
     for threads in (1, 3):
         ring, aux = ring_sum([tmp_path / str(i) for i in range(40)], dim, 2, ring_bits, chunk=10, threads=threads)
         low = (1 << ring_bits) - 1
@@ -300,3 +300,11 @@ def test_the_largest_float32_is_finite_but_squares_beyond_float64_are_refused(tm
     b = contribution(tmp_path, "b", 1, layout, s=[0.0], d=[1e200])
     with pytest.raises(BadUpdate, match="'d'"):
         check_finite(b.path, layout)
+
+
+def test_uploads_that_release_0_7_has_stored_are_added(tmp_path):
+    layout = Layout((TensorSpec("aux", "U64", (2,)), TensorSpec("ring", "U32", (3,))))
+    for n in (1, 2):
+        write_file(tmp_path / str(n), {"aux": np.uint64([n, 5]), "ring": np.uint32([n, 7, 9])}, layout)
+    ring, block = ring_sum([tmp_path / "1", tmp_path / "2"], 3, 2)
+    assert (ring.tolist(), block.tolist()) == ([3, 14, 18], [3, 10])

@@ -202,7 +202,7 @@ class CoordinatorDouble:
             check_file(path, layout)
             arrays = map_file(path, layout)
             ring += arrays["ring"]
-            aux += arrays["aux"]
+            aux += arrays["tail"].view(np.uint64)
         adverts, shares, reveals = (self.said(k) for k in (AnswerKind.ADVERT, AnswerKind.SHARES, AnswerKind.REVEAL))
         session = self.session()
         survivors = session.survivors(adverts, shares, names)
@@ -341,7 +341,7 @@ class CoordinatorDouble:
             case "POST", "complete":
                 message = Complete.model_validate_json(body)
                 if message.data is None:
-                    assert message.sha256 == part.offer.sha256
+                    assert part.offer.sha256 in (message.sha256, None)
                 else:
                     part.received = unb64(message.data)
                 assert hashlib.sha256(part.received).hexdigest() == message.sha256

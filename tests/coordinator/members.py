@@ -76,7 +76,7 @@ class Member:
             self.agent.say(*answer)
         elif step.kind is StepKind.INBOX:
             update, upload = self._files
-            self.part.write(upload, self.train(update))
+            upload.write_bytes(b"".join(self.part.mask(self.train(update)).file_pieces()))
             self.agent.send(upload.read_bytes())
 
     @property

@@ -10,7 +10,6 @@ The models are known numbers, from the updates that `fixtures/make_release.py` a
     masked  round 1  (1 * 0.5 + 2 * -0.25 + 1 * 0.25) / 4               = 0.0625
 """
 
-import hashlib
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,10 +24,8 @@ from sqlalchemy import Connection, MetaData, Table, create_engine, insert, inspe
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.sql.migrate import SCRIPTS
 from murmur.privacy.verification import verify
-from murmur.protocol.messages import StepKind
 from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipes.clones import cloned_recipe
-from murmur.protocol.tensors import masked_layout
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..fixtures.release import FOLDER, Member, identity, recall, restore
@@ -198,20 +195,6 @@ def test_a_masked_run_of_the_first_release_stops_and_its_clone_trains(upgraded: 
     clone = service(world).start_run(cloned_recipe(view, {}), first_model.sha256, by="ada")
     masked_round(world, agents, [0.5, -0.25, 0.25], [1, 2, 1])
     np.testing.assert_allclose(model(world, clone, 1), 0.0625, atol=2e-6)
-
-
-def mask_again(world: World, agent: Member, inbox: str, value: float, weight: int) -> None:
-    """Restore a session after its upload, which the coordinator has: this release must derive the same masks."""
-    assert agent.session is not None and agent.assignment.secure is not None
-    agent.session.open(inbox)
-    context = agent.context()
-    layout = masked_layout(context.dim, context.aux)
-    block = agent.block(MODEL)
-    aux = block.encode(weight=weight, clipped=0, metrics={"loss": (2.0 * weight, weight)}, integers=np.zeros(0, int))
-    pieces = agent.session.mask([np.full(context.dim, value, np.float32)], weight=weight, aux=aux)
-    data = layout.header() + b"".join(bytes(piece) for piece in pieces)
-    assert world.blobs.has(hashlib.sha256(data).hexdigest()), "the masks are not those of the first release"
-    agent.seen = StepKind.INBOX
 
 
 def together(world: World, agents: list[Member]) -> None:

@@ -130,8 +130,8 @@ class Fleet:
         """The sums of the uploads' ring vectors and auxiliary blocks, still masked."""
         ring, aux = np.zeros(self.context.dim, np.uint32), np.zeros(self.context.aux, np.uint64)
         for body in self.uploads.values():
-            aux += np.frombuffer(body[: aux.nbytes], np.uint64)
-            ring += np.frombuffer(body[aux.nbytes :], np.uint32)
+            aux += np.frombuffer(body[ring.nbytes :], np.uint64)
+            ring += np.frombuffer(body[: ring.nbytes], np.uint32)
         return ring, aux
 
     def unmask(self) -> tuple[np.ndarray, np.ndarray]:

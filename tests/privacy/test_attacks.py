@@ -28,7 +28,7 @@ def opened(round_):
 
 
 def ring_of(round_, client):
-    return np.frombuffer(round_.uploads[client][8 * round_.context.aux :], np.uint32).copy()
+    return np.frombuffer(round_.uploads[client][: -8 * round_.context.aux], np.uint32).copy()
 
 
 def quantized(round_, client):
@@ -72,7 +72,7 @@ def test_the_auxiliary_block_is_as_uniform_as_the_ring(fleet, monkeypatch):
     round_ = fleet(4, 1, aux=D)
     monkeypatch.setattr(round_, "aux", lambda u, weight: np.arange(D, dtype=np.uint64))
     opened(round_).upload(round_.context.cohort)
-    blocks = [np.frombuffer(round_.uploads[u][: 8 * D], np.uint64) for u in round_.context.cohort]
+    blocks = [np.frombuffer(round_.uploads[u][-8 * D :], np.uint64) for u in round_.context.cohort]
     for i, a in enumerate(blocks):
         assert_uniform_bytes(a)
         for b in blocks[:i]:
@@ -86,7 +86,7 @@ def test_the_ring_and_the_block_of_one_client_have_different_masks(fleet):
     round_ = opened(fleet(3, 2000, aux=1000))
     zeros = round_.clients["c00"].mask([np.zeros(2000, np.float32)], weight=0, aux=np.zeros(1000, np.uint64))
     upload = np.frombuffer(b"".join(zeros), "<u4")
-    block, ring = upload[:2000], upload[2000:]
+    ring, block = upload[:2000], upload[2000:]
     assert not set(block.tolist()) & set(ring.tolist())  # of 4000 words in 2^32, two are equal with probability 0.002
 
 

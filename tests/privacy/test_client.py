@@ -138,7 +138,7 @@ def test_an_upload_is_a_file_of_the_masked_layout(opened, tmp_path):
         write_chunks(file, layout, client.mask([opened.values("c00")], weight=1, aux=opened.aux("c00", 1)))
     check_file(path, layout)
     assert client.state is State.MASKED
-    assert {name: len(a) for name, a in map_file(path, layout).items()} == {"aux": opened.context.aux, "ring": 100}
+    assert {name: len(a) for name, a in map_file(path, layout).items()} == {"ring": 100, "tail": 8 * opened.context.aux}
 
 
 @pytest.mark.parametrize("dim", [1, 65536, 65537, 131075])

@@ -28,12 +28,12 @@ KEY = b"r" * 32
 def unpacked(body, context):
     """The words of an upload's ring, read byte by byte."""
     width = context.ring_bits // 8
-    raw = np.frombuffer(body[8 * context.aux :], np.uint8).reshape(-1, width).astype(ring_dtype(context.ring_bits))
+    raw = np.frombuffer(body[: -8 * context.aux], np.uint8).reshape(-1, width).astype(ring_dtype(context.ring_bits))
     return sum((raw[:, i] << np.uint32(8 * i) for i in range(width)), start=np.zeros(len(raw), raw.dtype))
 
 
 def ring_sums(fleet):
-    aux = sum((np.frombuffer(b[: 8 * fleet.context.aux], np.uint64) for b in fleet.uploads.values()), np.uint64(0))
+    aux = sum((np.frombuffer(b[-8 * fleet.context.aux :], np.uint64) for b in fleet.uploads.values()), np.uint64(0))
     return sum((unpacked(b, fleet.context) for b in fleet.uploads.values()), np.uint32(0)), aux
 
 

@@ -18,7 +18,7 @@ D = 200_000
 
 
 def ring_of(fleet, body):
-    return np.frombuffer(body[8 * fleet.context.aux :], np.uint32)
+    return np.frombuffer(body[: -8 * fleet.context.aux], np.uint32)
 
 
 def assert_uniform(y):

@@ -133,9 +133,9 @@ def test_a_model_of_unsigned_words_is_refused():
         Layout((TensorSpec("u", "U32", (2,)),)).update()
 
 
-def test_a_masked_upload_is_the_block_then_the_ring():
+def test_a_masked_upload_is_the_ring_then_the_block():
     layout = masked_layout(5, 3)
-    assert [(t.name, t.dtype, t.shape) for t in layout.tensors] == [("aux", "U64", (3,)), ("ring", "U32", (5,))]
+    assert [(t.name, t.dtype, t.shape) for t in layout.tensors] == [("ring", "U32", (5,)), ("tail", "U8", (24,))]
 
 
 @pytest.mark.parametrize(

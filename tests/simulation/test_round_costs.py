@@ -8,7 +8,7 @@ from stored_runs import Cut, recipe
 
 import tasks
 from murmur.algorithms.power_of_choice import PowerOfChoice
-from murmur.engine.task.masked_upload import MaskedUpload, write_masked
+from murmur.engine.task.masked_upload import MaskedUpload
 from murmur.privacy.terms import context_of
 from murmur.simulation import History, Round, masking, simulate
 from murmur.simulation.measuring import measure_version
@@ -43,10 +43,9 @@ def test_bytes_are_those_of_the_files(
         unlink(path, missing_ok)
 
     def record_agents_file(session: Any, assignment: Any, layout: Any, *others: Any) -> Any:
-        """A masked simulation writes no upload, so write what an agent would."""
+        """A masked simulation writes no upload, so measure what an agent would."""
         no_masks = masking._NoMasks(context_of(assignment, layout, assignment.secure))
-        write_masked(tmp_path / "upload", no_masks, assignment, layout, *others)
-        sizes.append((tmp_path / "upload").stat().st_size)
+        sizes.append(sum(map(len, MaskedUpload(no_masks, assignment, layout, *others).file_pieces())))
         return MaskedUpload(session, assignment, layout, *others)
 
     monkeypatch.setattr(Path, "unlink", record_and_unlink)

@@ -105,7 +105,8 @@ def round_vector(cohort: tuple[str, ...] = COHORT, **changes: Any) -> dict[str, 
         metrics = {"loss": (0.25 * i, float(weight))}
         block = packed.encode(weight=weight, clipped=i, metrics=metrics, integers=np.array([-i], np.int64))
         updates[u] = {"weight": weight, "values": values.tolist(), "aux": [int(x) for x in block]}
-        body = b"".join(clients[u].mask([values], weight=weight, aux=block))
+        *ring_pieces, masked_block = clients[u].mask([values], weight=weight, aux=block)
+        body = b"".join((masked_block, *ring_pieces))
         uploads[u] = body.hex()
         aux += np.frombuffer(body[: aux.nbytes], np.uint64)
         ring += unpacked(body[aux.nbytes :], context.ring_bits)

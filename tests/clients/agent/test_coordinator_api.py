@@ -1,5 +1,6 @@
 import hashlib
 import time
+from contextlib import closing
 
 import httpx
 import pytest
@@ -7,11 +8,13 @@ import pytest
 from murmur.clients.agent import responses, transfers
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.agent.failure_report import describe
+from murmur.clients.agent.upload_files import CompleteFile, FlowingFile
 from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
     PeerError,
     TooLarge,
     TooLate,
+    WrongOffset,
 )
 from murmur.protocol.messages import AnswerKind, Progress, StepKind
 from murmur.protocol.signatures import verify
@@ -209,23 +212,67 @@ class Uploads:
 
 
 @pytest.fixture
-def blob(tmp_path):
-    path = tmp_path / "update"
-    path.write_bytes(BLOB)
-    return path
+def complete_file(tmp_path):
+    (tmp_path / "update").write_bytes(BLOB)
+    with closing(CompleteFile(tmp_path / "update")) as file:
+        yield file
 
 
-def test_an_upload_goes_in_pieces(blob, monkeypatch):
+@pytest.fixture
+def flowing_file():
+    pieces = (BLOB[first : first + 700] for first in range(0, len(BLOB), 700))
+    with closing(FlowingFile(len(BLOB), pieces)) as file:
+        yield file
+
+
+@pytest.fixture(params=["complete_file", "flowing_file"])
+def upload(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_a_piece_is_sent_before_the_next_is_computed(flowing_file, monkeypatch):
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
+    server = Uploads()
+    received_before_the_end = []
+
+    def note(count):
+        if flowing_file.sha256 is None:
+            received_before_the_end.append(len(server.received))
+
+    assert server.link.upload(A, flowing_file, on_bytes=note) == SHA
+    assert max(received_before_the_end) == 4096
+
+
+def test_only_a_complete_file_starts_again_if_the_coordinator_has_lost_its_bytes(
+    complete_file, flowing_file, monkeypatch
+):
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
+
+    class Forgetting(Uploads):
+        def handle(self, request):
+            if request.headers.get("Upload-Offset") == "8192" and 8192 not in self.log:
+                self.received = b""
+            return super().handle(request)
+
+    with pytest.raises(WrongOffset, match="has 0 bytes"):
+        Forgetting().link.upload(A, flowing_file)
+
+    server = Forgetting()
+    assert server.link.upload(A, complete_file) == SHA
+    assert server.received == BLOB and server.log == ["POST", 0, 4096, 8192, "GET", 0, 4096, 8192]
+
+
+def test_an_upload_goes_in_pieces(upload, monkeypatch):
     monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
     monkeypatch.setattr(transfers, "CHUNK_BYTES", 1000)
     server, seen = Uploads(), []
-    assert server.link.upload(A, blob, on_bytes=seen.append) == SHA
+    assert server.link.upload(A, upload, on_bytes=seen.append) == SHA
     assert server.received == BLOB and server.log == ["POST", 0, 4096, 8192]
     assert seen[:6] == [0, 1000, 2000, 3000, 4000, 4096] and seen[-1] == len(BLOB)
 
 
 @pytest.mark.parametrize(("limit", "pieces"), [(3000, [0, 0, 0, 2048, 4096, 6144, 8192]), (100, None)])
-def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch, limit, pieces):
+def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(upload, monkeypatch, limit, pieces):
     """BLOB has 10,240 bytes: 8192 and 4096 are refused, 2048 is taken."""
     monkeypatch.setattr(transfers, "PIECE_BYTES", 8192)
     monkeypatch.setattr(transfers, "LEAST_PIECE_BYTES", 1024)
@@ -241,23 +288,23 @@ def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch
     server = Behind()
     if pieces is None:
         with pytest.raises(TooLarge, match=r"pieces of 1,024 bytes.*client_max_body_size") as refused:
-            server.link.upload(A, blob)
+            server.link.upload(A, upload)
         assert "pieces of 1,024 bytes" in describe(refused.value, share="place")[1]  # the admin has to change it
     else:
-        assert server.link.upload(A, blob) == SHA
+        assert server.link.upload(A, upload) == SHA
         assert server.received == BLOB and server.log == ["POST", *pieces]
 
 
-def test_an_upload_that_broke_sends_no_byte_twice(blob, monkeypatch):
+def test_an_upload_that_broke_sends_no_byte_twice(upload, monkeypatch):
     monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
     server = Uploads(100, 0, 4096, 7)
-    server.link.upload(A, blob)
+    server.link.upload(A, upload)
     assert server.received == BLOB and server.taken == len(BLOB)
     assert server.log == ["POST", 0, "GET", 100, "GET", 100, "GET", 4196, "GET", 4203, 8299]
 
 
 @pytest.mark.parametrize("full", [problem("storage_full", 507), ok(status=507)], ids=["problem", "bare"])
-def test_an_upload_waits_for_disk_space_and_resumes(full, blob, monkeypatch):
+def test_an_upload_waits_for_disk_space_and_resumes(full, upload, monkeypatch):
     monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
     refused = {"POST": 25, 4096: 50}  # number of refusals because of a full disk: of the offer, and of the second piece
 
@@ -272,52 +319,54 @@ def test_an_upload_waits_for_disk_space_and_resumes(full, blob, monkeypatch):
             return super().handle(request)
 
     server = Full()
-    assert server.link.upload(A, blob) == SHA
+    assert server.link.upload(A, upload) == SHA
     assert server.received == BLOB and server.taken == len(BLOB)
     assert server.log == ["full"] * 25 + ["POST", 0] + ["full", "GET"] * 50 + [4096, 8192]
 
 
-def test_an_upload_that_waits_for_disk_space_can_be_cancelled(blob):
+def test_an_upload_that_waits_for_disk_space_can_be_cancelled(upload):
     def enough(count):
         if len(script.requests) > 3:
             raise TooLate("enough")
 
     script = Script(*[problem("storage_full", 507)] * 9)
     with pytest.raises(TooLate):
-        script.link.upload(A, blob, on_bytes=enough)
+        script.link.upload(A, upload, on_bytes=enough)
     assert len(script.requests) == 4
 
 
-def test_an_upload_that_is_there_already_is_not_sent(blob):
+def test_an_upload_that_is_there_already_is_not_sent(complete_file, flowing_file):
     server = Uploads()
     server.received = BLOB
-    assert server.link.upload(A, blob) == SHA
+    assert server.link.upload(A, complete_file) == SHA
     assert server.log == ["POST"]
+    with pytest.raises(PeerError, match="never sent"):
+        server.link.upload(A, flowing_file)
 
 
-def test_an_upload_resumes_at_the_coordinators_offset(blob):
+def test_an_upload_resumes_at_the_coordinators_offset(upload):
     server = Uploads(stale=2)
-    server.link.upload(A, blob)
+    server.link.upload(A, upload)
     assert server.received == BLOB and server.log == ["POST", 0, "GET", 0, "GET", 0]
 
 
-def test_an_upload_that_stays_where_it_is_is_given_up(blob):
+def test_an_upload_that_stays_where_it_is_is_given_up(upload):
     server = Uploads(stale=1000)
     with pytest.raises(PeerError, match="stays at byte 0 of 10240 after 21 pieces"):
-        server.link.upload(A, blob)
+        server.link.upload(A, upload)
 
 
 @pytest.mark.parametrize(
     "state", [{"offset": 10241, "size": 10240}, {"offset": 0, "size": 5}, {"offset": -1, "size": 10240}]
 )
-def test_a_place_that_does_not_exist_is_refused(blob, state):
+def test_a_place_that_does_not_exist_is_refused(upload, state):
     with pytest.raises(PeerError):
-        Script(ok(state)).link.upload(A, blob)
+        Script(ok(state)).link.upload(A, upload)
 
 
-def test_whoever_watches_an_upload_can_end_it(blob):
+def test_whoever_watches_an_upload_can_end_it(upload):
     def enough(count):
         raise TooLate("enough")
 
     with pytest.raises(TooLate):
-        Uploads().link.upload(A, blob, on_bytes=enough)
+        Uploads().link.upload(A, upload, on_bytes=enough)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from murmur.clients.agent.model_cache import ModelCache
-from murmur.protocol.changes import write_change
+from murmur.protocol.changes import record_of_step
 from murmur.protocol.errors import NotAllowed, NotFound, TooLate
 from murmur.protocol.messages import ModelChange
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
@@ -24,7 +24,7 @@ class Coordinator:
         old = np.random.default_rng(0).random(4000, np.float32)
         write_file(folder / "old", {"w": old}, layout)
         write_file(folder / "new", {"w": old + np.float32(0.5)}, layout)
-        write_change(folder / "old", folder / "new", {"w": 0.25}, folder / "change")
+        (folder / "change").write_bytes(record_of_step(len(layout.header()), np.full(4000, 0.5, np.float32), 0.25))
 
         self.files = {name: (folder / name).read_bytes() for name in ("old", "new", "change")}
         self.sha256 = {name: hashlib.sha256(content).hexdigest() for name, content in self.files.items()}

@@ -9,7 +9,7 @@ import pytest
 
 from murmur.coordinator.core import aggregate
 from murmur.engine.task.job import Result
-from murmur.engine.task.masked_upload import write_masked
+from murmur.engine.task.masked_upload import MaskedUpload
 from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import PrivacyRefusal
@@ -57,8 +57,7 @@ def attempt(world: World, sites: Sequence[Agent], changes: Sequence[float], rows
 
         site.session.open(site.step().body)
         result = Result(update=world.folder / "update", examples=rows, steps=1, metrics={}, seconds=0.0)
-        write_masked(world.folder / "masked", site.session, site.assignment, MODEL, result, bytes(32))
-        site.send((world.folder / "masked").read_bytes())
+        site.send(b"".join(MaskedUpload(site.session, site.assignment, MODEL, result, bytes(32)).file_pieces()))
 
     for stage in ("agree", "reveal"):
         world.tick()

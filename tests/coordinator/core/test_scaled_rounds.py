@@ -14,7 +14,7 @@ from murmur.coordinator.blobs import Mark
 from murmur.coordinator.core.garbage import Garbage
 from murmur.coordinator.settings import Settings
 from murmur.engine.task.job import Result
-from murmur.engine.task.masked_upload import write_masked
+from murmur.engine.task.masked_upload import MaskedUpload
 from murmur.privacy.scaled import LARGE_MODEL
 from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
@@ -85,15 +85,15 @@ def upload(site: Agent, growth: float, gradient_growth: float = 1.0) -> Tensors:
     sent = assignment.sent_layout(LARGE)
     sizes = {t.name: SIZES[t.name] * growth if t.name in SIZES else GRADIENT * gradient_growth for t in sent.tensors}
     update = {t.name: rng.standard_normal(t.shape, np.float32) * sizes[t.name] for t in sent.tensors}
-    update_path, masked_path = site.world.folder / "update", site.world.folder / "masked"
+    update_path = site.world.folder / "update"
     write_file(update_path, update, sent.update())
 
     inbox = site.step()
     assert inbox and site.session
     site.session.open(inbox.body)
     result = Result(update=update_path, examples=WEIGHTS[site.name], steps=1, metrics={}, seconds=0.0)
-    write_masked(masked_path, site.session, assignment, sent, result, site.name.encode() * 32)
-    site.send(masked_path.read_bytes())
+    masked = MaskedUpload(site.session, assignment, sent, result, site.name.encode() * 32)
+    site.send(b"".join(masked.file_pieces()))
     return update
 
 

@@ -105,7 +105,7 @@ def test_only_rules_that_need_the_whole_model_need_more_memory_for_a_larger_one(
     assert estimate(recipe_of(secure={"on": True}), table, HERE).worker_bytes == 870_000_000
 
 
-@pytest.mark.parametrize(("strategy", "memory_gb", "disk_gb"), [("fedavg", 17, 34), ("auto", 33, 56)])
+@pytest.mark.parametrize(("strategy", "memory_gb", "disk_gb"), [("fedavg", 17, 32), ("auto", 33, 52)])
 def test_a_site_learns_what_a_script_with_a_billion_parameters_needs(strategy: str, memory_gb: int, disk_gb: int):
     billion = Layout((TensorSpec("w", "F32", (1_000_000, 1000)),))
     needs = estimate(recipe_of(strategy={"name": strategy}), billion, HERE, is_script=True)

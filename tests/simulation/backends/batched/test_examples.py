@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from murmur.aggregation.strategies import fedadam, fedavg, median, trimmed_mean
-from murmur.engine.task.masked_upload import write_masked
+from murmur.engine.task.masked_upload import MaskedUpload
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import StepKind
 from murmur.protocol.recipe import parse_recipe
@@ -81,9 +81,9 @@ def upload(world: World, agent: Agent, path: Path, result: Any) -> None:
     step = agent.step()
     assert agent.session and step and step.kind == StepKind.INBOX
     agent.session.open(step.body)
-    layout, masked = read_layout(world.blobs.path(agent.assignment.model)), path.with_suffix(".masked")
-    write_masked(masked, agent.session, agent.assignment, layout, replace(result, update=path))
-    agent.send(masked.read_bytes())
+    layout = read_layout(world.blobs.path(agent.assignment.model))
+    upload = MaskedUpload(agent.session, agent.assignment, layout, replace(result, update=path))
+    agent.send(b"".join(upload.file_pieces()))
 
 
 class Liar(Line):
