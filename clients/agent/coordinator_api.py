@@ -60,6 +60,7 @@ class Link(Transfers):
     or after the maximum number of attempts.
     """
 
+    is_suspended = False  # as the last poll's response has said
     _polls_sent = 0
     _clone_reported = False  # by the last poll's response
     # The requested duration of a poll. It is halved for the lifetime of this process if a proxy interrupts a poll.
@@ -164,7 +165,9 @@ class Link(Transfers):
                 before_retry()
             return self._poll_once(poll)
 
-        return self._retries.persist(attempt)
+        work = self._retries.persist(attempt)
+        self.is_suspended = work.is_suspended
+        return work
 
     def end_poll(self) -> None:
         """Let the coordinator answer the current poll now, so that the next one brings it news."""

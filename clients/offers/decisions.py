@@ -90,9 +90,13 @@ class ReceivedOffer:
         return bool(self.installed_code) and not self.is_open
 
     @property
+    def named_sha256(self) -> str:
+        """The hash by which runs name it."""
+        return self.installed_code.partition(":")[0] if self.is_copy else self.sha256
+
+    @property
     def short_hash(self) -> str:
-        """The start of the hash by which runs name it."""
-        return short_hash(self.installed_code if self.is_copy else self.sha256)
+        return short_hash(self.named_sha256)
 
     @property
     def needs_decision(self) -> bool:

@@ -25,7 +25,8 @@ class SentMessage:
     Attributes:
         kind: A key of `message_kinds.KINDS`.
         run: The run that it belongs to, or empty. The same holds for `assignment`.
-        sha256: The hash of the update that it brings, or else of its bytes. Empty for an unfinished masked upload.
+        sha256: The hash of the update that it brings, or else of its bytes. Empty if a masked upload was never
+            completed, even if all of it was sent.
         size: The size of the message in bytes.
         masked: Whether its numbers are masked; None if it has no numbers of this site's training.
         said: What the coordinator can read in it; None if nothing.
@@ -223,6 +224,11 @@ class OutgoingMessages:
         rows = self._file.read("SELECT count(*), coalesce(sum(masked), 0) FROM sent WHERE kind = ?", UPDATE)
         updates, masked = rows[0] if rows else (0, 0)
         return updates, masked
+
+    def first_models(self) -> int:
+        """Return the number of runs' first models sent."""
+        rows = self._file.read("SELECT count(*) FROM sent WHERE kind = ?", MODEL)
+        return rows[0][0] if rows else 0
 
 
 def _to_json(content: dict[str, Any] | None) -> str | None:

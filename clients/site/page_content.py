@@ -2,6 +2,7 @@
 
 import math
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.flower_messages import FlowerMessages
-from murmur.protocol.messages import Assignment
+from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.open_metrics import PLACES, with_names
 from murmur.protocol.reasons import from_json
 from murmur.protocol.tensors import read_layout
@@ -27,6 +28,7 @@ from .record import Consent, RunSummary
 from .row_warnings import row_warnings
 from .run_requests import describe_arguments, describe_work, request_in_words, stored_request
 from .stop_switch import SiteStop
+from .terms import terms_of
 
 STATES = TranslatedLabels(
     {
@@ -97,6 +99,7 @@ class Board:
         titles: By run, what it computes.
         requests: By run, who asks and why, if the coordinator has said so.
         updates: The number of updates sent, of which `masked` were masked.
+        first_models: The number of untrained models sent, which are never masked.
         row_warnings: Problems with the rows of the last training, each with its remedy.
     """
 
@@ -113,6 +116,7 @@ class Board:
     requests: dict[str, RunRequest | None]
     updates: int
     masked: int
+    first_models: int
     budgets: list[Budget]
     row_warnings: list[tuple[str, str]]
 
@@ -131,8 +135,11 @@ class Boards:
         return self.site.record.file.version(), stop, notices, tuple(self._epsilons.values())
 
     def trouble(self) -> tuple[str, str] | None:
-        """Return a label and an explanation if the agent has no working connection to the coordinator."""
-        error = self.site.link.trouble if self.site.link else None
+        """Return a label and an explanation if the agent can't reach the coordinator, or gets no work from it."""
+        link = self.site.link
+        error = link.trouble if link else None
+        if error is None and link and link.is_suspended:
+            return _("Suspended"), _("The coordinator keeps this site out of all rounds until an admin reinstates it.")
         if error is None:
             return None
         if isinstance(error, NotApproved):
@@ -164,6 +171,7 @@ class Boards:
         return Board(
             updates=updates,
             masked=masked,
+            first_models=record.outgoing.first_models(),
             now=now(),
             stopped=self.site.switch.stopped(),
             trouble=self.trouble(),
@@ -232,10 +240,12 @@ class Boards:
             raise NotFound(_("No run {run} has contacted this site.", run=run))
 
         newest = entries[-1].about
+        consent = next((consent for consent in reversed(self.site.record.consents()) if consent.run == run), None)
         has_delivered = any(entry.state == "delivered" for entry in entries)
         return {
             "now": now(),
             "about": newest,  # the newest assignment
+            "request": _requested([entry.about for entry in entries], consent),
             "title": describe_work(newest),
             "asked": entries[::-1][:ROWS],  # the assignments with their outcomes, newest first
             "since": entries[0].at,
@@ -244,7 +254,7 @@ class Boards:
             "model": self._describe_model(newest),
             "sent": self.site.record.outgoing.sent(run, limit=ROWS),
             "totals": self.site.record.outgoing.totals(run),
-            "consent": next((consent for consent in reversed(self.site.record.consents()) if consent.run == run), None),
+            "consent": consent,
         }
 
     def _describe_model(self, assignment: Assignment) -> str:
@@ -296,6 +306,16 @@ class Boards:
         first_month = year * 12 + month - 1
         this_month = today.year * 12 + today.month - 1
         return [f"{number // 12}-{number % 12 + 1:02}" for number in range(this_month, first_month - 1, -1)]
+
+
+def _requested(assignments: Sequence[Assignment], consent: Consent | None) -> Assignment:
+    """Return the assignment that shows what a run asks for: the newest with the decided terms, and if possible work.
+
+    The last one of a training only measures, so it would leave out what the training sends and costs.
+    """
+    decided = [assignment for assignment in assignments if consent and terms_of(assignment) == consent.terms]
+    candidates = decided or assignments
+    return next((each for each in reversed(candidates) if each.kind is not Kind.EVALUATE), candidates[-1])
 
 
 def run_titles(runs: list[RunSummary]) -> dict[str, str]:

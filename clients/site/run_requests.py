@@ -63,7 +63,9 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
             "the data of all sites.",
             n=MAX_PASSES,
         )
-        if assignment.method.sends_controls:
+        if assignment.method.sends_controls and assignment.kind is Kind.CREATE:  # the optimizer is not known yet
+            cost += " " + _("Unless the script trains only with SGD, the site sends twice the model's values.")
+        elif assignment.method.sends_controls:
             cost += " " + _("It sends twice the model's values.")
         if assignment.kind is Kind.TRAIN and assignment.rounds:
             models = assignment.rounds * (4 if assignment.method.sends_controls else 3)  # two of each come down

@@ -64,7 +64,7 @@ class TrainerFailed(MurmurError):
 
     code = "trainer_failed"
     status = 500
-    title = "Training failed"
+    title = "The task failed"
 
     def __init__(
         self,

@@ -15,6 +15,7 @@ from murmur.aggregation.pieces import PIECE
 from murmur.aggregation.weighted_sum import ring_sum
 from murmur.privacy.context import Context
 from murmur.protocol.messages import Kind
+from murmur.protocol.system.files import sync_file
 from murmur.protocol.tensors import masked_layout, read_layout
 from murmur.protocol.wire import pack_ring
 
@@ -113,3 +114,4 @@ def _write_sum(uploads: Sequence[Path], context: Context, path: Path) -> None:
             piece, _ = ring_sum(uploads, *form, span=range(start, min(start + 4 * PIECE, context.dim)), threads=1)
             file.write(pack_ring(piece, context.ring_bits).data)
         file.write(block.data)
+    sync_file(path)  # only this would show a failed write

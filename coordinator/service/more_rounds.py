@@ -10,6 +10,7 @@ from murmur.protocol.recipes.resolve_auto import few_rounds_warning
 from murmur.protocol.recipes.site_arguments import open_at_site
 from murmur.protocol.recipes.sites import sites_with_task
 from murmur.protocol.views import ClientView, RunView
+from murmur.web.run.traffic import without_traffic
 
 
 def with_more_rounds(run: RunView, recipe: Recipe, clients: Sequence[ClientView]) -> tuple[Recipe, Provenance | None]:
@@ -38,6 +39,7 @@ def with_more_rounds(run: RunView, recipe: Recipe, clients: Sequence[ClientView]
 
     warnings = tuple(warning for warning in provenance.warnings if warning != few_rounds_warning(run.rounds))
     changes: dict[str, object] = {"epochs_argument": name, "warnings": warnings}
+    changes["preparation"] = without_traffic(provenance.preparation)
     if provenance.request:  # without one, a clone would take the sources for the user's request
         changes |= {"request": request, "sources": provenance.sources | {"rounds": Source.USER}}
     return recipe, provenance.model_copy(update=changes)

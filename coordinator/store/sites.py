@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from sqlalchemy import and_, func, or_, select, update
+from sqlalchemy import and_, bindparam, func, or_, select, update
 
 from murmur.protocol.availability import REPEAT_S, Availability
 from murmur.protocol.encoding import fingerprint
@@ -59,6 +59,9 @@ class Unapproved:
     contact: str
     tasks: Collection[str]
     why: Reason
+
+
+_IS_SUSPENDED = select(client.c.id).where(client.c.id == bindparam("name"), client.c.suspended_by.is_not(None))
 
 
 class Sites:
@@ -166,6 +169,9 @@ class Sites:
             if row.state != "active":
                 raise Conflict(f"{name!r} is {row.state}: only approved clients can be suspended or reinstated")
             set_suspended(transaction, name, suspended, by=by)
+
+    def is_suspended(self, name: str) -> bool:
+        return bool(self._db.ask(_IS_SUSPENDED, {"name": name}))
 
     def is_any_online_since(self, since: float, *, but: Collection[str]) -> bool:
         """Return whether another site than these has been online from that time until now."""

@@ -14,7 +14,7 @@ from murmur.protocol.task_references import BUILT_IN, FLOWER, GROUP, OFFERS, nam
 from .revisions import identity
 from .task import sibling_files
 
-CODE_HAS_CHANGED = "the task's code has changed since its processes started: start them again"
+CODE_HAS_CHANGED = "the task's code was edited after its processes had started; the next attempt starts them again"
 
 
 def task_code(reference: str) -> str:

@@ -24,7 +24,7 @@ def ratio_interval(name: str, ratio: float, standard_error: float, people: int) 
     have the same share, there is no standard error to use, and it is Wilson's interval for this number of people.
     """
     if name in ERROR_METRICS:
-        return ratio * np.exp(np.array([-1, 1]) * NORMAL_REACH * standard_error / (ratio or 1))
+        return ratio * np.exp(np.array([-1, 1]) * _student_reach(people) * standard_error / (ratio or 1))
     if standard_error < 1e-7 or not 0 < ratio < 1:
         return wilson_interval(ratio, people)
 
@@ -38,7 +38,7 @@ def difference_interval(name: str, difference: float, variance: float, people: i
 
     An AUC is the mean over a number of `classes`. A misplaced person changes two: their own, and the mistaken one.
     """
-    margin = NORMAL_REACH * variance**0.5
+    margin = _student_reach(people) * variance**0.5
     if name in SHARE_METRICS and margin < ROUNDING:
         return _unanimous_interval(difference, people)
 
@@ -51,6 +51,13 @@ def difference_interval(name: str, difference: float, variance: float, people: i
         margin = NORMAL_REACH * math.sqrt(variance + 2 * (changed_share * UNSEEN_PLACEMENT / people) ** 2)
     ends = difference + np.array([-margin, margin])
     return ends.clip(-1, 1) if name in SHARE_METRICS else ends
+
+
+def _student_reach(people: int) -> float:
+    """Return the standard errors on each side of the interval for a mean whose variance these people estimate."""
+    from scipy.special import stdtrit  # slow to import
+
+    return float(stdtrit(max(1, people - 1), 1 - TAIL))
 
 
 def _with_two_more_people(difference: float, variance: float, people: int) -> tuple[float, float]:

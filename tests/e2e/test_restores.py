@@ -276,6 +276,13 @@ def test_a_site_that_was_revoked_after_the_backup_is_suspended(sites: Consortium
     assert {site.id: site.suspended_by for site in sites.service.clients()} == {A: None, B: None, C: "coordinator"}
 
 
+def test_a_site_learns_that_it_is_suspended_and_reinstated(sites: Consortium):
+    link = sites.agents[A][0]._site.link
+    for is_suspended in (True, False):
+        sites.service.suspend(A, "admin", is_suspended)
+        until(lambda expected=is_suspended: link.end_poll() or link.is_suspended == expected, "the poll's response")
+
+
 # A restored or reinstalled site
 
 

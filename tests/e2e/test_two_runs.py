@@ -99,7 +99,7 @@ def test_a_second_run_and_an_evaluation_do_not_change_a_model(federation: Federa
     federation.gate.unlink()
     assert "Accuracy" in federation.command("model", "evaluate", f"{alone}@5")
     federation.model_of(later)
-    federation.command("run", "resume", run)
+    assert "finished" in federation.command("run", "resume", run, "--watch")
     assert federation.model_of(run) == expected
 
 

@@ -143,3 +143,16 @@ def test_a_subgroup_needs_the_terms_of_the_overall_model(fit: Fitter):
 
     (content,) = combined(overall, interaction, fit("died ~ arm + age", where="sex == 'Male'"))
     assert content.parts[0].caption.endswith("Adjusted for Age and Sex.")
+
+
+def test_subgroups_hide_their_counts_if_the_overall_count_is_rounded(fit: Fitter):
+    """Table 1 may have the exact total, so their difference from it would show a few people without a sex."""
+    overall = fit("died ~ arm + sex")
+    rounded = overall.model_copy(update={"rows": overall.rows - 10, "rounded_to": 10})
+    within = [fit("died ~ arm", where=f"sex == '{code}'") for code in "fm"]
+    (exact,) = combined(overall, fit("died ~ arm * sex"), *within)
+    (hidden,) = combined(rounded, fit("died ~ arm * sex"), *within)
+
+    counts = f"{within[0].events}/{within[0].rows}"
+    assert counts in str(rows_of(exact)) and not exact.warnings
+    assert counts not in str(rows_of(hidden)) and "may differ" in hidden.warnings[0]

@@ -268,3 +268,8 @@ def test_files_beyond_the_limits_are_refused(tmp_path: Path, monkeypatch: pytest
 def test_deeply_nested_toml_is_refused(text: str):
     with pytest.raises(ValueError, match="nested more than 32 deep"):
         toml.parse(text)
+
+
+def test_merged_cells_of_an_xls_file_are_filled():
+    table = read_table(LABELLED.with_name("merged.xls"))  # A2:A3 are merged
+    assert table.columns == {"ward": ["north", "north", "south"], "age": ["50", "61", "72"]}

@@ -101,7 +101,7 @@ def _tables() -> Iterator[str]:
     for family in FAMILY_DESCRIPTIONS.values():
         yield from (family.label, f"{family.title} regression", family.effect)
     yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())
-    yield from (*comparison.MODELS.values(), *comparison.HEADLINES.values())
+    yield from (*comparison.MODELS.values(), *comparison.HEADLINES.values(), *comparison.ACCURACY_HEADLINES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())
     for section in (*recipe_form.sections(), recipe_form.form_sections()[0]):
         yield from (section.title, section.help)

@@ -39,3 +39,9 @@ def test_one_to_five_missing_values_look_the_same(tmp_path: Path, table_rows: in
     table = STATISTICS | {"rows": table_rows}
     fits = (FIT | {"rows": table_rows - count, "missing": {"chol": None}} for count in range(1, 6))
     assert len({report_text(tmp_path, table, fit) for fit in fits}) == 1
+
+
+def test_a_subgroups_missing_values_do_not_follow_from_its_size_in_the_table(tmp_path: Path) -> None:
+    table = STATISTICS | {"columns": {"ill": {"known": 797, "counts": {"no": 606, "yes": 191}}}}
+    fits = (FIT | {"rows": 191 - count, "where": "ill", "missing": {"chol": None}} for count in range(1, 6))
+    assert len({report_text(tmp_path, table, fit | {"events": 90}) for fit in fits}) == 1

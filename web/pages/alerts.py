@@ -14,7 +14,6 @@ from ..text.events import describe_event
 from ..text.language import _
 from ..text.reasons import translate_reason
 
-MAX_ALERTS = 8  # alerts on the page
 BUDGET_ALERT_SHARE = 0.8  # of a run's privacy budget
 DROPOUT_ALERT_SHARE = 1 / 3  # of a round's clients
 
@@ -51,7 +50,7 @@ def alerts(
     *,
     now: datetime | None = None,
 ) -> list[Alert]:
-    """Return at most `MAX_ALERTS` alerts for the overview: current conditions first, then past events.
+    """Return the alerts for the overview: current conditions first, then past events.
 
     Args:
         running: The runs in progress.
@@ -73,7 +72,7 @@ def alerts(
     runs_by_id = {run.id: run for run in runs}
     past = [replace(alert, past=True) for alert in _past_alerts(events, runs_by_id)]
 
-    return _merge_by_incident([*current, *past])[:MAX_ALERTS]
+    return _merge_by_incident([*current, *past])
 
 
 def _offline_alert(offline: Sequence[ClientView]) -> Alert:

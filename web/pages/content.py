@@ -36,7 +36,7 @@ from ..run.alone import AloneBars, baseline_bars
 from ..run.world import WorldFigures, world
 from ..text.events import is_step
 from . import run_table, study_results
-from .alerts import MAX_ALERTS, Alert, alerts
+from .alerts import Alert, alerts
 from .latest_results import LatestResult, latest_results
 from .model_choice import ModelChoice, model_choice
 from .run_curves import Curves, by_model, curves
@@ -45,6 +45,7 @@ from .run_table import Choice, RunColumn
 from .waiting import Waiting, waiting, what_it_waits_for
 
 LOG_LINES = 40  # of the routine steps of rounds
+FAILED_RUNS_READ = 50  # for the alerts, the newest first
 FAILURE_EVENTS = 50  # the last ones of a failed run, which say why it has failed
 EVENTS_READ = 400  # for a page of a log, and for the alerts about runs that have not failed
 PAGE_ROWS = 50
@@ -401,7 +402,7 @@ def _undismissed_events(console: Console) -> list[EventView]:
     """Return the newest events since the alerts were dismissed, and the last ones of each run that has failed since."""
     dismissal = console.last_dismissal()
     events = console.recent_events(run=None, limit=EVENTS_READ)
-    for failed in console.run_page(RunQuery(state="failed", limit=MAX_ALERTS)).runs:
+    for failed in console.run_page(RunQuery(state="failed", limit=FAILED_RUNS_READ)).runs:
         if dismissal is None or (failed.finished_at and failed.finished_at >= dismissal.at):
             events += console.recent_events(failed.id, FAILURE_EVENTS)
     by_id = {event.id: event for event in events if dismissal is None or event.id > dismissal.id}

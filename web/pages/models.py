@@ -78,6 +78,9 @@ class Registry:
     def version(self, request: Request, id: str, n: int) -> Response:
         """One version with its ancestors, newest first."""
         lineage = self._console.lineage(id, _check_version_number(id, n))
+        if not lineage.run.recipe.run_kind.rules.produces_model:  # its versions are the steps of a computation
+            return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
+
         # The ancestors are the run's earlier versions: `n=` selects those up to that number.
         ancestors = self._console.versions(id, n=n - 1, most=HISTORY_SHOWN) if n else []
         aliases = self._console.aliases(lineage.run.name)
@@ -201,6 +204,9 @@ class Registry:
         moves = self._console.alias_history(name)
         existing_runs = {run.id for run in self._console.runs_by_ids([*{move.version.run for move in moves}])}
         runs = self._console.run_page(RunQuery(name=name))
+        if runs.runs and not any(run.recipe.run_kind.rules.produces_model for run in runs.runs):
+            return RedirectResponse(f"/runs/{quote(runs.runs[0].id, safe='')}", 303)
+
         by_site = versions_table(self._console.model_evaluations(name))
         # The best version of all the model's runs, by the metric of the newest run, which is the first.
         best = self._console.best_version(runs.runs[0]) if runs.runs else None

@@ -22,6 +22,10 @@ HEADLINES = {
     "unclear": "No difference shown between the federated model and one trained alone",
     "too few": "This site has too few people in its test data to compare models",
 }
+ACCURACY_HEADLINES = {
+    "better": "The federated model is more accurate here than one trained alone. The AUC shows no difference",
+    "worse": "The federated model is less accurate here than one trained alone. The AUC shows no difference",
+}
 MOST_METRICS = 2  # in a site's tables
 MOST_CLIENTS = 10  # that are listed one by one
 
@@ -76,10 +80,10 @@ def site_section(comparison: SiteComparison) -> Section:
         warnings.append(
             _(
                 "The run may have started from other weights than the training alone. If they were pretrained, that "
-                "favors the federated model: compare again with --init FILE."
+                "favors the federated model: run `murmur client compare MODEL --init FILE` with them."
             )
         )
-    return Section(_(HEADLINES[comparison.verdict]), tables, records=[], notes=notes, warnings=warnings)
+    return Section(_headline(comparison), tables, records=[], notes=notes, warnings=warnings)
 
 
 def baselines_section(baselines: Baselines, metric: str = "", *, matrix: bool = True) -> Section:
@@ -108,6 +112,14 @@ def baselines_section(baselines: Baselines, metric: str = "", *, matrix: bool = 
     if not listed_clients:
         notes.append("--json shows each client and the cross-site matrix.")
     return Section("Baselines", tables, records=[], notes=[*notes, *baselines.notes], warnings=[])
+
+
+def _headline(comparison: SiteComparison) -> str:
+    """Return the verdict of the main metric. If only the accuracy shows a difference, say both."""
+    accuracy = comparison.gain.get("accuracy")
+    if comparison.verdict == "unclear" and accuracy and accuracy.verdict in ACCURACY_HEADLINES:
+        return _(ACCURACY_HEADLINES[accuracy.verdict])
+    return _(HEADLINES[comparison.verdict])
 
 
 def _models_table(comparison: SiteComparison, metrics: list[str]) -> Table:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from murmur.protocol.evaluation.results import (
     BINARY_KINDS,
@@ -110,6 +111,9 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
     if pooled := evaluation.pooled:
         heading = _("This model") if evaluation.against else _("Pooled")
         parts += scores_parts(pooled, heading, evaluation.against_name, evaluation.classes)
+        if evaluation.hidden:
+            caption = _("{caption}, without the figures of small groups", caption=parts[0].caption)
+            parts[0] = replace(parts[0], caption=caption)
         notes.append(_("The pooled sites are {sites}.", sites=_join_sites(evaluation.sites or (), names)))
         notes += scores_notes(pooled)
         if evaluation.against:

@@ -4,7 +4,7 @@ Table 1 has 777 rows, and suppresses the number of missing weights. A regression
 missing. The report therefore rounds that number down to 770.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from murmur.protocol.formula_syntax import quoted
 from murmur.protocol.study_results import Fit, Summary
@@ -29,7 +29,7 @@ def as_reported(fit: Fit, tables: Sequence[Summary]) -> Fit:
 
     # Against 771 rows, 770 would still show that one is missing. So all small differences give the same number.
     step = 2 * fit.min_people
-    most_rows = [table.rows - fit.min_people for table in tables if table.rows >= fit.rows]
+    most_rows = [total - fit.min_people for total in _totals_for(fit, tables) if total >= fit.rows]
     rows = min([fit.rows, *most_rows]) // step * step
     people = min(fit.people // step * step, rows - step) if fit.people and fit.has_repeated_rows else rows
     rounded = {
@@ -45,3 +45,13 @@ def as_reported(fit: Fit, tables: Sequence[Summary]) -> Fit:
         "site_fits": [site.model_copy(update={"rows": None, "events": None}) for site in fit.site_fits],
     }
     return fit.model_copy(update=rounded | suppressed)
+
+
+def _totals_for(fit: Fit, tables: Sequence[Summary]) -> Iterator[int]:
+    """Yield the counts of which a regression's rows may be a part. With a filter, that can be any group or level."""
+    for table in tables:
+        yield table.rows
+        for group in (table, *table.groups) if fit.where else ():
+            yield group.rows
+            for column in group.columns.values():
+                yield from filter(None, column.counts.values())

@@ -40,13 +40,14 @@ class _Modifier:
     def leaves_few_people(self, overall: ReportedFit) -> bool:
         """Return whether the overall counts minus those of the subgroups describe too few people."""
         fits = [subgroup.fit for subgroup in self.subgroups.values() if subgroup]
-        if any(fit.rounded_to for fit in (overall.fit, *fits)):
+        if any(fit.rounded_to for fit in fits):
             return False
 
         other_rows = overall.fit.rows - sum(fit.rows for fit in fits)
-        # This is a lower bound, because a person can be in several subgroups.
+        # This is a lower bound: a person can be in several subgroups, and the overall count may be rounded down.
         other_people = (overall.fit.people or overall.fit.rows) - sum(fit.people or fit.rows for fit in fits)
-        return other_rows != 0 and other_people < overall.fit.min_people
+        may_differ = other_rows != 0 or overall.fit.rounded_to > 0
+        return may_differ and other_people < overall.fit.min_people
 
 
 def subgroup_sections(fits: Sequence[ReportedFit]) -> list[Section]:

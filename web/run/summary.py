@@ -73,7 +73,7 @@ class Chart:
     marked: str = ""
 
 
-def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
+def steps(round: RoundView | None, *, secure: bool, evaluate: bool = False) -> list[PhaseStep]:
     """Return the phases of a round, each marked as done, current or pending.
 
     All are pending if there is no round, or if its state is no phase, as after a failure.
@@ -89,7 +89,6 @@ def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
     else:
         current_index = -1
 
-    evaluate = bool(round and round.kind == "evaluate")
     phases: list[PhaseStep] = []
     for i, key in enumerate(keys):
         current_word, other_word = labels.phase(key, secure=secure, evaluate=evaluate) or (key, key)

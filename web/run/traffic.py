@@ -1,11 +1,15 @@
 """What a run of `auto` says about its traffic before round 1, because it has more rounds and values than FedAvg."""
 
+from collections.abc import Iterable
+
 from murmur.protocol.controls import download_bytes, sent_layout
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.resting import first_mask, without_resting
 from murmur.protocol.tensors import Layout
 
 from ..text.labels import size
+
+_START = "Traffic for"
 
 
 def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
@@ -19,8 +23,13 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     downloaded = recipe.rounds * download_bytes(method, changing) + model.file_bytes - changing.file_bytes
     divided = f", {recipe.rounds_per_epoch} in each epoch" if recipe.divided_epochs else ""
     sizes = f"a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
-    line = f"Traffic for {recipe.rounds} rounds{divided}: {sizes}"
+    line = f"{_START} {recipe.rounds} rounds{divided}: {sizes}"
     line += ", unless it unfreezes weights." if first_mask(model) else "."
     if recipe.secure.on and recipe.secure.auto_bits:
         line += " Scaled rounds can nearly halve that for a large model."
     return (line,)
+
+
+def without_traffic(notes: Iterable[str]) -> tuple[str, ...]:
+    """Return a run's notes without that line, which doesn't hold for another number of rounds."""
+    return tuple(note for note in notes if not note.startswith(_START))

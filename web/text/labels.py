@@ -8,7 +8,7 @@ from rich import filesize
 
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.views import AssignmentView, PrivacyView, RunView, SimulationView
+from murmur.protocol.views import AssignmentView, PrivacyView, RoundView, RunView, SimulationView
 
 from .form_errors import with_study_labels
 from .language import TranslatedLabels, _, many
@@ -73,6 +73,11 @@ SCRIPT = ("just now", "{} ago", *UNITS, "Live", "Reconnecting", "Copy", "Copied"
 # The headings of metrics that have a translation. Other metrics keep the task's names.
 USUAL_METRICS = ("Accuracy", "Loss", "Train loss", "Auc", "F1", "Recall", "Sensitivity", "Specificity", "Examples")
 LEVEL = {"client": "client-level", "example": "example-level"}  # whose contribution an epsilon protects
+
+
+def only_measures(run: RunView, round: RoundView | None) -> bool:
+    """Return whether a round measures a model instead of training it. All those of an evaluation do."""
+    return run.recipe.run_kind is RunKind.EVALUATION or (round is not None and round.kind == "evaluate")
 
 
 def phase(state: str, *, secure: bool, evaluate: bool) -> tuple[str, str] | None:

@@ -32,6 +32,7 @@ def with_open_arguments(task: str, entry: TaskEntry) -> TaskEntry:
     if sys.stdin.isatty():
         if closed:
             err.print(plain(f"These may select or protect your data, or are your own: {closed}."), soft_wrap=True)
+        err.print("Of a closed argument, runs only see the value if it is the default in the script.", soft_wrap=True)
         question = f"Arguments of {task} that runs may set and see, or {NONE}"
         answer: str = typer.prompt(question, default=" ".join(names) or NONE, err=True)
         names = [] if answer.strip() == NONE else _checked_names(answer.replace(",", " ").split(), arguments)

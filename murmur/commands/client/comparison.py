@@ -126,7 +126,7 @@ def compare_at_site(
             rounds=recipe.rounds,
             fine_tune=fine_tune,
             # Whether the run may have begun from other weights than the training alone did.
-            other_start=not init and not (first_training and first_training.model == file_sha256(start_file)),
+            other_start=not init and not (first_training and _began_with_task(settings, first_training, start_file)),
         )
         keep_comparison(settings, comparison)
 
@@ -135,6 +135,16 @@ def compare_at_site(
         if save and local_parts and tuned.own:
             shutil.copyfile(tuned.own, save.with_suffix(".own.safetensors"))
     return comparison
+
+
+def _began_with_task(settings: Settings, first_training: Assignment, own_start: Path) -> bool:
+    """Return whether a run began with this model, or with another that the task's own code has built at a site."""
+    with closing(Record(settings.directory / FILE)) as record:
+        requests = [entry.about for entry in record.assignments(first_training.run)]
+    preparations = [request.preparation for request in requests if request.kind is Kind.CREATE]
+    was_given = any(preparation and preparation.has_weights for preparation in preparations)
+    was_built = not was_given and any(not (preparation and preparation.has_model) for preparation in preparations)
+    return was_built or first_training.model == file_sha256(own_start)
 
 
 def _task_of_model(settings: Settings, recipe: Recipe, assignment: Assignment | None, copy: Path) -> Task:

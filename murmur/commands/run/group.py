@@ -434,10 +434,13 @@ def resume_run(
     data: Data = None,
     json_: Json = False,
     rounds: Annotated[int | None, typer.Option(min=1, help="a new, larger total for a run that has ended")] = None,
+    watch_: Annotated[bool, typer.Option("--watch", help="follow the run")] = False,
 ) -> None:
     """Continue a paused, failed or stopped run from its last version, or give a finished one more rounds."""
     with connect_for_runs(data, run_id) as client:
         detail = client.resume_run(run_id, rounds=rounds)
+        if watch_:
+            _follow(client, run_id, data, timeout=None, json_=json_)
     _print_state(detail.run, json_)
 
 

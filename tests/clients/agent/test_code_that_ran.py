@@ -52,7 +52,7 @@ def test_a_changed_module_needs_new_processes(tmp_path):
     TaskRunner(Ranks.alone("cpu"), f"{tmp_path}/two.py:Task", {}, {})
 
     (tmp_path / "widths_of_task.py").write_text("WIDTH = 30")
-    with pytest.raises(OperatorError, match="start them again"):
+    with pytest.raises(OperatorError, match="starts them again"):
         TaskRunner(Ranks.alone("cpu"), f"{tmp_path}/two.py:Task", {}, {})
 
 
@@ -62,7 +62,7 @@ def test_a_module_that_changes_before_its_first_import_needs_new_processes(tmp_p
     runner = TaskRunner(Ranks.alone("cpu"), f"{tmp_path}/late.py:Task", {}, {})
 
     (tmp_path / "late_widths.py").write_text("WIDTH = 30")
-    with pytest.raises(OperatorError, match="start them again"):
+    with pytest.raises(OperatorError, match="starts them again"):
         create(runner, tmp_path)
 
 

@@ -50,8 +50,8 @@ KeyError: 'patient 123'
     ("share", "told"),
     [
         (True, "File \"xray.py\", line 31, in loss\nweight = self.weights[patient]\nKeyError: 'patient 123'"),
-        ("place", "Training failed: KeyError (xray.py, line 31, in loss)"),
-        (False, "Training failed: KeyError"),
+        ("place", "The task failed: KeyError (xray.py, line 31, in loss)"),
+        (False, "The task failed: KeyError"),
     ],
 )
 def test_a_trainers_error_is_reported_by_message_place_or_type(share, told):

@@ -51,14 +51,14 @@ def test_no_text_of_the_trainer_reaches_the_coordinator(error, share):
 
 def test_an_error_names_its_type_and_line():
     error = TrainerFailed(0, "KeyError", "KeyError: 'age'", public="KeyError (task.py, line 3, in data)")
-    assert describe(own_error(error, OFFER), share="place")[1] == "Training failed: KeyError (task.py, line 3)"
+    assert describe(own_error(error, OFFER), share="place")[1] == "The task failed: KeyError (task.py, line 3)"
     assert "KeyError: 'age'" in own_error(error, OFFER).detail
 
 
 def test_an_error_names_a_usual_cause_in_the_agents_own_words():
     error = TrainerFailed(0, "OperatorError", SECRET, public=f"{MODEL_DOES_NOT_FIT} {SECRET}")
     sent = describe(own_error(error, OFFER), share="place")[1]
-    assert sent == f"Training failed: {MODEL_DOES_NOT_FIT}; {SEE_SITE}"
+    assert sent == f"The task failed: {MODEL_DOES_NOT_FIT}; {SEE_SITE}"
 
 
 @pytest.mark.parametrize("error", [OSError(28, "No space left"), TrainerFailed(0, "died", "by scancel", killed=True)])

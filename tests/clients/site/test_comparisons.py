@@ -143,6 +143,15 @@ def test_few_people_or_few_with_an_outcome_give_no_verdict_on_the_auc(people, ti
     assert title in section.title and any("AUC is not compared" in one for one in section.warnings) == (people == 30)
 
 
+def test_a_better_accuracy_is_in_the_headline_if_the_auc_shows_no_difference():
+    ill = np.arange(200) % 2 == 0
+    scores = np.where(ill, 1.0, -1.0) + np.random.default_rng(0).normal(0, 0.7, 200)
+    models = {"federated": Predictions.of("binary", scores, ill), "alone": Predictions.of("binary", scores + 2, ill)}
+    about = {"task": "t", "model": "m", "sha256": "", "created_at": 0, "rounds": 1, "fine_tune": 1}
+    title = site_section(SiteComparison.of(models, other_start=False, **about)).title
+    assert title == "The federated model is more accurate here than one trained alone. The AUC shows no difference"
+
+
 # The button on the site's page
 
 
@@ -150,6 +159,7 @@ class Downloads:
     """A connection that can do nothing but download the run's last model, once `allowed` is set."""
 
     trouble = None
+    is_suspended = False
 
     def __init__(self, model):
         self.model = model

@@ -7,6 +7,7 @@ import threading
 import time
 import urllib.request
 from dataclasses import replace
+from unittest.mock import Mock
 
 import httpx
 import numpy as np
@@ -30,6 +31,7 @@ from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
@@ -159,6 +161,26 @@ def test_a_run_shows_what_it_asks_for_and_what_left_for_it(somebody):
     for said in ("Task", "1 epoch in batches of", "readable: the coordinator sees", A.model[:12], "1 message"):
         assert said in text
     assert somebody.get("/runs/other").status_code == 404
+
+
+def test_a_run_shows_its_training_and_not_the_final_evaluation(somebody, site):
+    last = {"id": "r.3.1.alpha", "round": 3, "algorithm": "auto", "kind": Kind.EVALUATE}
+    site.record.add_assignment(A.model_copy(update={"rounds": 2, "id": "r.2.2.alpha", "algorithm": "auto"}))
+    site.record.add_assignment(A.model_copy(update=last))
+    assert "In all rounds, it uploads and downloads" in somebody.get("/runs/r").text
+
+
+def test_the_first_page_says_that_the_site_is_suspended(somebody, site):
+    site.link = Mock(trouble=None, is_suspended=True)
+    assert "keeps this site out of all rounds" in somebody.get("/").text
+
+
+def test_the_first_page_counts_a_first_model_that_was_sent(somebody, site):
+    first = A.model_copy(update={"id": "r.0.1.alpha", "round": 0, "kind": Kind.CREATE})
+    site.record.add_assignment(first)
+    offer = {"fence": 1, "sha256": "0" * 64, "size": 100}
+    site.before_sending(httpx.Request("POST", f"{URL}/v1/assignments/{first.id}/upload", json=offer))
+    assert "It has also sent 1 untrained model, unmasked." in somebody.get("/").text
 
 
 def test_what_is_only_counted_has_its_sum(somebody):

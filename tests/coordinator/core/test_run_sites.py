@@ -155,7 +155,7 @@ def test_a_warning_about_a_script_names_its_line_and_its_sites(world: World, age
 
 @pytest.mark.parametrize(
     ("detail", "state"),
-    [("Training failed: KeyError (train.py, line 9, in main)", "failed"), ("Training failed: died", "running")],
+    [("The task failed: KeyError (train.py, line 9, in main)", "failed"), ("The task failed: died", "running")],
 )
 def test_an_error_of_the_code_at_two_sites_is_not_tried_again(
     world: World, agents: list[Agent], detail: str, state: str

@@ -36,6 +36,8 @@ def test_the_pages_show_the_figures_and_a_file_name_stays_text(
         t.execute(update(evaluation).values(findings=Findings(pooled=scores, by_site={"x": scores}).model_dump()))
         end_run(t, "e", "finished", by="coordinator")
     assert "/runs/e/model" not in viewer.get("/runs/e/sites").text
+    for path in ("/runs/e/versions/0", "/models/named/evaluation"):  # an evaluation is no model
+        assert viewer.get(path, follow_redirects=False).headers["location"] == "/runs/e"
     for path in ("/runs/e", "/runs/heart-disease/versions/17"):
         page = viewer.get(path).text
         assert "AUC 0.750 (" in text_of(page) and "x (external)" in text_of(page) and "<i>.st" not in page
