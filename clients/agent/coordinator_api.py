@@ -14,6 +14,7 @@ from murmur.protocol.evaluation.results import RunResults
 from murmur.protocol.messages import (
     CLONED_HEADER,
     POLL_HEADER,
+    SUSPENDED_HEADER,
     Accepted,
     AnswerKind,
     AskStudy,
@@ -165,9 +166,7 @@ class Link(Transfers):
                 before_retry()
             return self._poll_once(poll)
 
-        work = self._retries.persist(attempt)
-        self.is_suspended = work.is_suspended
-        return work
+        return self._retries.persist(attempt)
 
     def end_poll(self) -> None:
         """Let the coordinator answer the current poll now, so that the next one brings it news."""
@@ -186,7 +185,7 @@ class Link(Transfers):
         body = message_json(poll)
         try:
             with self.open("POST", "/v1/poll", body=body, headers=headers, read_s=wait_s + GRACE_S) as response:
-                self._warn_of_clone(response.headers)
+                self._note_headers(response.headers)
                 return parse_answer(response, Work)
         except Unavailable as error:
             waited_s = self._monotonic() - began
@@ -198,7 +197,12 @@ class Link(Transfers):
                 self._wait_s = max(SHORTEST_WAIT_S, wait_s // 2)
             raise
 
-    def _warn_of_clone(self, headers: Mapping[str, str]) -> None:
+    def _note_headers(self, headers: Mapping[str, str]) -> None:
+        is_suspended = SUSPENDED_HEADER in headers
+        if is_suspended != self.is_suspended:
+            log.warning("the coordinator has suspended this site" if is_suspended else "this site is reinstated")
+        self.is_suspended = is_suspended
+
         is_cloned = CLONED_HEADER in headers
         if is_cloned and not self._clone_reported:
             log.warning("another machine uses this client's identity: the coordinator refuses its agent")

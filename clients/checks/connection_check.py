@@ -12,7 +12,7 @@ from cryptography import x509
 
 from murmur.engine.task.check_result import CheckResult, Report, green, red, yellow
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, Unavailable
-from murmur.protocol.messages import Accepted
+from murmur.protocol.messages import SUSPENDED_HEADER, Accepted
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 
@@ -81,6 +81,10 @@ def _check_coordinator(link: Link, settings: Settings, report: Report, *, bandwi
     report.facts["round_trip_s"] = round_trip_s
     url = settings.coordinator
     report.add(green("coordinator", f"{url} answers in {round_trip_s * 1000:.0f} ms and knows this client"))
+    if report.facts.pop("suspended", False):
+        report.add(
+            red("coordinator", "it has suspended this site, so no round asks it", "ask an admin to reinstate it")
+        )
     _check_clock(report)
     if bandwidth:
         _measure_bandwidth(link, report, round_trip_s)
@@ -134,6 +138,7 @@ def _download(link: Link, size: int, report: Report) -> float:
     began = time.monotonic()
     with link.open("GET", f"/v1/transfer?bytes={size}") as response:
         report.facts["date"] = response.headers.get("Date", "")
+        report.facts["suspended"] = SUSPENDED_HEADER in response.headers
         received_bytes = sum(len(chunk) for chunk in response.iter_raw())
     if received_bytes != size:
         raise Unavailable(f"{received_bytes} of {size} bytes arrived")

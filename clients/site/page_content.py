@@ -13,6 +13,7 @@ from murmur.protocol.flower_messages import FlowerMessages
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.open_metrics import PLACES, with_names
 from murmur.protocol.reasons import from_json
+from murmur.protocol.task_references import names_script
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
@@ -249,13 +250,18 @@ class Boards:
             "title": describe_work(newest),
             "asked": entries[::-1][:ROWS],  # the assignments with their outcomes, newest first
             "since": entries[0].at,
-            "facts": facts(newest),
+            "facts": facts(newest, is_script=self._is_script(newest)),
             "has_result": has_delivered and not evaluation_question(newest.custom),
+            "is_measured": newest.kind is Kind.EVALUATE and entries[-1].state == "delivered",  # a run's last round
             "model": self._describe_model(newest),
             "sent": self.site.record.outgoing.sent(run, limit=ROWS),
             "totals": self.site.record.outgoing.totals(run),
             "consent": consent,
         }
+
+    def _is_script(self, assignment: Assignment) -> bool:
+        entry = self.site.settings.tasks.get(assignment.task)
+        return entry is not None and names_script(entry.reference)
 
     def _describe_model(self, assignment: Assignment) -> str:
         """Describe the size of the run's model. Its tensors are only known while its file is in the cache."""
@@ -351,7 +357,7 @@ def budget_left(budget: Budget) -> str:
     return _("{left} of {budget} left", left=f"{budget.left:.3g}", budget=limit)
 
 
-def facts(assignment: Assignment) -> list[tuple[str, str]]:
+def facts(assignment: Assignment, *, is_script: bool = False) -> list[tuple[str, str]]:
     """Return a run's settings for its page, as pairs of translated labels and values."""
     task_options = [f"{name} = {value}" for name, value in assignment.task_options.items()]
     rows = [(_("Task"), ", ".join([assignment.task, *task_options]))]
@@ -362,7 +368,7 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
     # A statistic sends nothing of a model, so the training settings are left out.
     is_statistic = assignment.custom and assignment.custom.is_statistic
     if not is_statistic:
-        rows += _training_facts(assignment)
+        rows += _training_facts(assignment, is_script=is_script)
     rows += _algorithm_facts(assignment)
 
     if terms := assignment.secure:
@@ -378,7 +384,7 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
     return [*rows, (_("Updates"), updates), (_("Differential privacy"), privacy)]
 
 
-def _training_facts(assignment: Assignment) -> list[tuple[str, str]]:
+def _training_facts(assignment: Assignment, *, is_script: bool) -> list[tuple[str, str]]:
     """Return labels and values for how the site trains in a round, what its update weighs, and its metrics."""
     train = assignment.train
     training = _(
@@ -388,8 +394,10 @@ def _training_facts(assignment: Assignment) -> list[tuple[str, str]]:
         optimizer=train.optimizer,
         lr=train.lr,
     )
-    if not train.sets("optimizer"):
-        training = _("{training}, unless the code has its own optimizer and batches", training=training)
+    if is_script:
+        training = _("The script's own loop, optimizer and batches")
+    elif not train.sets("optimizer"):
+        training = _("As the code says. Without its own optimizer and batches: {training}", training=training)
     if assignment.weighting == "uniform":
         weight = _("the same as every other site")
     else:

@@ -138,7 +138,7 @@ def _describe_dropout(assignment: Assignment, request: RunRequest) -> str:
 def _describe_duration(assignment: Assignment, rounds: int, record: Record) -> str:
     """State the number of rounds, with an estimate of their time if possible. `rounds` is 0 if it is unknown."""
     if not rounds:
-        return _("As long as the script's own epochs take.") if assignment.preparation else ""
+        return _("About as long as the script would take on all sites' data.") if assignment.preparation else ""
     if assignment.run_kind.rules.rounds_are_limit:  # an estimate from the limit would be many times too long
         return _("Until the question is answered. The limit is {rounds}.", rounds=many(rounds, "round"))
 

@@ -251,6 +251,7 @@ class Model(Result):
         empty_sites: The number of sites without a usable row; `sites` doesn't include them.
         merged_levels: Each group of categories that count as one because some are rare, by variable. The group's code
             is theirs joined with " + ".
+        rounded_to: In a report, the step to which `rows`, `events` and `people` are rounded; 0 if they are exact.
     """
 
     outcome: str
@@ -260,6 +261,7 @@ class Model(Result):
     people: int | None = None
     empty_sites: int = 0
     merged_levels: dict[str, list[list[str]]] = {}
+    rounded_to: int = 0
 
     def label(self, column: str, category: str = "") -> str:
         for group in self.merged_levels.get(column, ()):
@@ -296,6 +298,8 @@ class Model(Result):
             yield "event", {"event": self.target, "events": self.events}
         if self.empty_sites:
             yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
+        if self.rounded_to:
+            yield "rounded", {"step": self.rounded_to}
 
     def _merged_notes(self, columns: Iterable[str]) -> Iterator[Note]:
         """Yield the note on the merged levels of these variables."""

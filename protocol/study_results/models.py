@@ -136,7 +136,6 @@ class Fit(Model):
         performance: How well a logistic regression or a model of risk ratios predicts its own rows.
         validation: How well it predicts each site's rows if that site is left out of the fit, over all sites.
         performance_suppressed: Whether these two are missing because they would reveal a small count.
-        rounded_to: In a report, the step to which `rows`, `events` and `people` are rounded; 0 if they are exact.
     """
 
     kind: str = "regression"
@@ -166,7 +165,6 @@ class Fit(Model):
     performance: Performance | None = None
     validation: Performance | None = None
     performance_suppressed: bool = False
-    rounded_to: int = 0
 
     @property
     def family_title(self) -> str:
@@ -183,8 +181,6 @@ class Fit(Model):
     def note_values(self) -> Iterator[Note]:
         """Yield each note as its key in NOTES and its values, so that pages can translate it."""
         yield from self._sample_notes()
-        if self.rounded_to:
-            yield "rounded", {"step": self.rounded_to}
         yield from self._column_notes()
         yield from self._method_notes()
         yield from self._assumption_notes()

@@ -11,11 +11,13 @@ from sqlalchemy.exc import OperationalError
 
 from murmur.clients.agent import agent, agent_state, catching_up
 from murmur.clients.agent.peer_journal import PeerJournal
+from murmur.clients.checks.connection_check import check_connection
 from murmur.clients.site import memory
 from murmur.coordinator import app
 from murmur.coordinator.core.conductor import Conductor
 from murmur.coordinator.store import site_memories
 from murmur.coordinator.store.restores import Restores
+from murmur.engine.task.check_result import Report
 from murmur.protocol import catch_up
 from murmur.protocol.catch_up import Entry, SiteMemory
 from murmur.protocol.reasons import Why
@@ -281,6 +283,12 @@ def test_a_site_learns_that_it_is_suspended_and_reinstated(sites: Consortium):
     for is_suspended in (True, False):
         sites.service.suspend(A, "admin", is_suspended)
         until(lambda expected=is_suspended: link.end_poll() or link.is_suspended == expected, "the poll's response")
+
+        report = Report()
+        check_connection(sites.agents[A][0]._site.settings, report, bandwidth=False)
+        assert report.ok != is_suspended
+        (client,) = (client for client in sites.service.clients() if client.id == A)
+        assert [wait.why.code for wait in client.waits] == [Why.SUSPENDED] * is_suspended
 
 
 # A restored or reinstalled site

@@ -294,9 +294,10 @@ class Starting:
         clients = [client for client in self._console.clients() if client.state == "active"]
         offered = {task for client in clients for task in client.info.get("tasks", ())}
 
+        available = [client for client in clients if client.online and not client.suspended_by]
         online_counts: dict[str, int] = {}
         for task in sorted(offered - self._study_names()):
-            online_counts[task] = sum(client.online and task in client.info.get("tasks", ()) for client in clients)
+            online_counts[task] = sum(task in client.info.get("tasks", ()) for client in available)
         return online_counts
 
     def _open_tasks(self) -> set[str]:

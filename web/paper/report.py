@@ -140,7 +140,7 @@ def report_files(
 def report_sections(results: Sequence[Entry]) -> list[Section]:
     """Return a report's sections in English: one for each result, then those that combine its regressions."""
     tables = [result for result in results if isinstance(result, Summary)]
-    results = [as_reported(result, tables) if isinstance(result, Fit) else result for result in results]
+    results = [as_reported(result, tables) if isinstance(result, Model) else result for result in results]
     fits = reported_fits(results)
     with use_language(ENGLISH):
         sections = [*_sections_with_distinct_titles(results), *adjusted_sections(fits), *subgroup_sections(fits)]

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from murmur.protocol.controls import download_bytes, sent_layout
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.resting import first_mask, without_resting
-from murmur.protocol.tensors import Layout
+from murmur.protocol.tensors import LARGE_MODEL, Layout
 
 from ..text.labels import size
 
@@ -22,11 +22,13 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     uploaded = recipe.rounds * sent_layout(method, changing).update(wire).file_bytes
     downloaded = recipe.rounds * download_bytes(method, changing) + model.file_bytes - changing.file_bytes
     divided = f", {recipe.rounds_per_epoch} in each epoch" if recipe.divided_epochs else ""
-    sizes = f"a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
+    may_scale = recipe.secure.on and recipe.secure.auto_bits and changing.float_numel >= LARGE_MODEL
+    about = "up to about " if may_scale else ""
+    sizes = f"a site uploads {about}{size(uploaded)}, and downloads {about}{size(downloaded)}"
     line = f"{_START} {recipe.rounds} rounds{divided}: {sizes}"
     line += ", unless it unfreezes weights." if first_mask(model) else "."
-    if recipe.secure.on and recipe.secure.auto_bits:
-        line += " Scaled rounds can nearly halve that for a large model."
+    if may_scale:
+        line += " Scaled rounds can nearly halve that."
     return (line,)
 
 

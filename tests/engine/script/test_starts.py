@@ -46,7 +46,7 @@ def test_a_restarted_script_does_not_train_with_edited_code_under_the_old_hash(t
         first_code = site.train().code
         site.file.write_text(HEAD + source.replace("torch.ones(4, 1)", "torch.ones(6, 1)"))
         kill_script(site)
-        with pytest.raises(OperatorError, match="code has changed"):
+        with pytest.raises(OperatorError, match="code was edited"):
             site.train()
         result = site.train()
 
