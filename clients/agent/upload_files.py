@@ -52,30 +52,27 @@ class FlowingFile:
         self.sha256: str | None = None
         self._pieces = pieces
         self._hasher = hashlib.sha256()
-        self._start = 0  # of `_window` in the file
-        self._window = bytearray()
+        self._kept: list[tuple[int, memoryview]] = []  # pieces with their offsets
+        self._acknowledged_bytes = 0
+        self._computed_bytes = 0
 
     def read(self, offset: int, count: int) -> bytes:
         end = min(offset + count, self.size)
         while self._computed_bytes < end:
-            piece = next(self._pieces)
-            self._window += piece
+            piece = memoryview(next(self._pieces))
             self._hasher.update(piece)
+            self._kept.append((self._computed_bytes, piece))
+            self._computed_bytes += len(piece)
         if self._computed_bytes == self.size:
             self.sha256 = self._hasher.hexdigest()
-        return bytes(memoryview(self._window)[offset - self._start : end - self._start])
+        return b"".join(piece[max(0, offset - start) : max(0, end - start)] for start, piece in self._kept)
 
     def continue_at(self, offset: int) -> None:
-        if not self._start <= offset <= self._computed_bytes:
-            raise WrongOffset(
-                f"the coordinator has {offset} bytes of an upload, not those that were sent", offset=offset
-            ).without_data()
-        del self._window[: offset - self._start]
-        self._start = offset
+        if not self._acknowledged_bytes <= offset <= self._computed_bytes:
+            problem = f"the coordinator has {offset} bytes of an upload, not those that were sent"
+            raise WrongOffset(problem, offset=offset).without_data()
+        self._acknowledged_bytes = offset
+        self._kept = [(start, piece) for start, piece in self._kept if start + len(piece) > offset]
 
     def close(self) -> None:
         self._pieces.close()
-
-    @property
-    def _computed_bytes(self) -> int:
-        return self._start + len(self._window)
