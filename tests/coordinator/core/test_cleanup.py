@@ -72,3 +72,16 @@ def test_a_quota_pauses_a_run_and_blames_no_site(world: World, agents: list[Agen
     world.tick(seconds=3600)
     view = world.store.runs.view(run)
     assert view.state == "paused" and "quota" in view.reason
+
+
+def test_a_disk_that_is_full_when_a_version_is_synced_pauses_the_run(
+    world: World, agents: list[Agent], monkeypatch: pytest.MonkeyPatch
+):
+    run = world.start(rounds=1, secure={"on": False})
+    world.tick()
+    for number, agent in enumerate(agents):
+        agent.poll()
+        agent.upload_plain(10.0**number, 1)  # a mean that equals an update would be stored already
+    monkeypatch.setattr(Disk, "sync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    world.tick()
+    assert world.store.runs.view(run).state == "paused"
