@@ -158,8 +158,8 @@ def masked_sum(
 def sum_digest(ring_sum: Array, aux_sum: Array, ring_bits: int = 32) -> str:
     """Return the SHA-256 of an unmasked sum: the (A,) auxiliary block as uint64, then the (D,) ring vector.
 
-    Both are little-endian, and the block comes first. The ring's words have the type
-    `ring_dtype`, and their bits above the ring's are hashed as 0.
+    Both are little-endian, and the block comes first. The ring's words have the type `ring_dtype`, and their bits above
+    the ring's are hashed as 0.
     """
     digest = SumDigest(aux_sum, ring_bits)
     digest.add(ring_sum)

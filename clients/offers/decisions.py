@@ -10,7 +10,7 @@ from typing import Any, Literal
 from murmur.engine.task.check_result import CheckResult
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.offers import SITE_SUBJECTS, Offer
-from murmur.protocol.site_code import SHORT_DIGITS, short_hash
+from murmur.protocol.site_code import SHORT_DIGITS, digest_of, short_hash
 from murmur.protocol.system.commands import command_line
 
 from ..settings import SitePolicy
@@ -92,7 +92,7 @@ class ReceivedOffer:
     @property
     def named_sha256(self) -> str:
         """The hash by which runs name it."""
-        return self.installed_code.partition(":")[0] if self.is_copy else self.sha256
+        return digest_of(self.installed_code) if self.is_copy else self.sha256
 
     @property
     def short_hash(self) -> str:

@@ -315,13 +315,13 @@ class Boards:
 
 
 def _requested(assignments: Sequence[Assignment], consent: Consent | None) -> Assignment:
-    """Return the assignment that shows what a run asks for: the newest with the decided terms, and if possible work.
+    """Return the assignment that shows what a run asks for: the newest one with the terms of the site's decision.
 
-    The last one of a training only measures, so it would leave out what the training sends and costs.
+    It prefers a training to the final evaluation, which would leave out what the training sends and costs.
     """
     decided = [assignment for assignment in assignments if consent and terms_of(assignment) == consent.terms]
     candidates = decided or assignments
-    return next((each for each in reversed(candidates) if each.kind is not Kind.EVALUATE), candidates[-1])
+    return next((request for request in reversed(candidates) if request.kind is not Kind.EVALUATE), candidates[-1])
 
 
 def run_titles(runs: list[RunSummary]) -> dict[str, str]:

@@ -70,7 +70,7 @@ class EarlySums:
         return job is not None and not job.done()
 
     def attach_to(self, attempt: Attempt) -> Attempt:
-        """Return an attempt with its early sum, if it has one of only such updates as still count."""
+        """Return an attempt with its early sum, if it has one and all updates in that sum still count."""
         progress = self._progress.get(attempt.key, _Progress())
         if progress.job is None or not progress.clients <= {part.client for part in attempt.uploaded}:
             return attempt

@@ -23,8 +23,8 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     downloaded = recipe.rounds * download_bytes(method, changing) + model.file_bytes - changing.file_bytes
     divided = f", {recipe.rounds_per_epoch} in each epoch" if recipe.divided_epochs else ""
     may_scale = recipe.secure.on and recipe.secure.auto_bits and changing.float_numel >= LARGE_MODEL
-    about = "up to about " if may_scale else ""
-    sizes = f"a site uploads {about}{size(uploaded)}, and downloads {about}{size(downloaded)}"
+    qualifier = "up to about " if may_scale else ""
+    sizes = f"a site uploads {qualifier}{size(uploaded)}, and downloads {qualifier}{size(downloaded)}"
     line = f"{_START} {recipe.rounds} rounds{divided}: {sizes}"
     line += ", unless it unfreezes weights." if first_mask(model) else "."
     if may_scale:
